@@ -10,12 +10,13 @@ A source pauses after an error on its descriptor. The code that repairs the desc
 from __future__ import annotations
 
 import asyncio
+import select
 import time
 from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
-from weftnet.base.readiness import Readiness
+from weftnet.base.readiness import readiness_of
 from weftnet.router.pipeline.sources import Poll, Source
 
 #: Maximum number of polls in a row, before the event loop gets to do its other work.
@@ -33,7 +34,7 @@ class Reader:
         self._loop = asyncio.get_running_loop()
         self._sources = list(sources)
         self._is_running = False
-        self._watched: dict[Source, Readiness] = {}
+        self._watched: dict[Source, select.epoll] = {}
         self._last_s = 0.0
 
     def add(self, source: Source) -> None:
@@ -63,7 +64,7 @@ class Reader:
         if not source.pool.free:  # Back-pressure: frames queue in the kernel meanwhile.
             source.pool.when_free(partial(self._watch, source))
         elif (fd := source.fileno()) >= 0:
-            readiness = self._watched[source] = Readiness(fd)
+            readiness = self._watched[source] = readiness_of(fd)
             self._loop.add_reader(readiness.fileno(), self._on_readable, source)
 
     def _unwatch(self, source: Source) -> None:

@@ -25,7 +25,6 @@ import json
 from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final
-from urllib.parse import parse_qsl
 
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
@@ -33,7 +32,7 @@ from starlette.routing import Route
 
 from weftnet.api.caller import caller_of
 from weftnet.api.guard import read_body
-from weftnet.api.routing import FIELDS_MAX, FormError, route
+from weftnet.api.routing import FormError, fields_of, route
 from weftnet.api.views.printable import json_bytes
 from weftnet.base.errors import ConfigError
 from weftnet.base.go.booleans import parse_bool
@@ -136,14 +135,7 @@ def _flag(name: str, value: str) -> bool:
 
 
 async def _form(request: Request) -> _Form:
-    body = (await read_body(request)).decode("utf-8", "replace")
-    fields: list[tuple[str, str]] = []
-    for text in (body, request.url.query):
-        try:
-            fields += parse_qsl(text, keep_blank_values=True, max_num_fields=FIELDS_MAX)
-        except ValueError as err:
-            raise FormError(f"more than {FIELDS_MAX} fields") from err
-    return _Form(fields)
+    return _Form(fields_of(await read_body(request), request.url.query))
 
 
 def _cidr_of(request: Request) -> Interface:

@@ -12,43 +12,25 @@ from __future__ import annotations
 
 import errno
 import select
-from types import TracebackType
-from typing import Final, Self
+from typing import Final
 
 import anyio
 
 _POLL_S: Final = 0.05
 
 
-class Readiness:
-    """A level-triggered epoll descriptor to watch in place of ``fd``. The caller must close it."""
-
-    def __init__(self, fd: int) -> None:
-        self._epoll = select.epoll()
-        self._epoll.register(fd, select.EPOLLIN)
-
-    def fileno(self) -> int:
-        """Return the descriptor to watch."""
-        return self._epoll.fileno()
-
-    def close(self) -> None:
-        """Close the epoll descriptor; ``fd`` stays open."""
-        self._epoll.close()
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, err: BaseException | None, tb: TracebackType | None
-    ) -> None:
-        self.close()
+def readiness_of(fd: int) -> select.epoll:
+    """Return a level-triggered epoll object to watch in place of ``fd``. The caller closes it."""
+    epoll = select.epoll()
+    epoll.register(fd, select.EPOLLIN)
+    return epoll
 
 
 async def wait_readable(fd: int) -> None:
     """Wait until ``fd`` has data or an error, even if the process has run out of descriptors."""
     while True:
         try:
-            readiness = Readiness(fd)
+            readiness = readiness_of(fd)
         except OSError as err:
             if err.errno not in (errno.EMFILE, errno.ENFILE):
                 raise

@@ -16,7 +16,7 @@ import anyio
 
 from weftnet.base.ip import IPV6_MTU_MIN, Family
 from weftnet.base.log import kv
-from weftnet.base.readiness import Readiness
+from weftnet.base.readiness import readiness_of
 
 log = logging.getLogger(__name__)
 
@@ -60,7 +60,7 @@ class Listener:
             OSError: the address or the port is not available.
         """
         self._socket = _listen(address)
-        self._readiness = Readiness(self._socket.fileno())
+        self._readiness = readiness_of(self._socket.fileno())
         self._address: Address = self._socket.getsockname()[:2]
         self.port = self._address[1]
         self.family = Family.of(address[0])
@@ -115,7 +115,7 @@ class Listener:
                     )
                 await anyio.sleep(PAUSE_S)
             else:
-                self._readiness = Readiness(self._socket.fileno())
+                self._readiness = readiness_of(self._socket.fileno())
                 log.warning("mesh port opened again after an error", extra=kv(port=self.port))
                 return
 

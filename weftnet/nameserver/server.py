@@ -18,7 +18,7 @@ import dns.rcode
 from anyio.abc import SocketStream, TaskGroup
 
 from weftnet.base.ip import Family
-from weftnet.base.readiness import Readiness
+from weftnet.base.readiness import readiness_of
 from weftnet.base.signals import Signal
 from weftnet.nameserver.responder import Responder, error_response, is_query
 from weftnet.nameserver.tcp import MessageStream
@@ -138,7 +138,7 @@ class DnsServer:
         """Serve queries until cancelled."""
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._accept, tasks)
-            with Readiness(self._udp.fileno()) as readiness:
+            with readiness_of(self._udp.fileno()) as readiness:
                 while True:
                     await anyio.wait_readable(readiness.fileno())
                     self._read(tasks)
@@ -194,7 +194,7 @@ class DnsServer:
     # --- TCP -------------------------------------------------------------------------------------
 
     async def _accept(self, tasks: TaskGroup) -> None:
-        with Readiness(self._tcp.fileno()) as readiness:
+        with readiness_of(self._tcp.fileno()) as readiness:
             while True:
                 await anyio.wait_readable(readiness.fileno())
                 try:

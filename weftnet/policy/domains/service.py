@@ -26,7 +26,7 @@ import msgspec
 
 from weftnet.base.ip import Family, pack, unpack
 from weftnet.base.log import kv
-from weftnet.base.readiness import Readiness
+from weftnet.base.readiness import readiness_of
 from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
@@ -337,7 +337,7 @@ class DomainService:
 
     async def _read(self, interception: Interception) -> None:
         reader, queue, beat_at = self._reader, interception.queue, 0.0
-        with Readiness(queue.fileno()) as readiness:
+        with readiness_of(queue.fileno()) as readiness:
             while self._diverted != Diverted():
                 reader.resolvers = self._resolvers.current
                 if (now := time.monotonic()) >= beat_at:
