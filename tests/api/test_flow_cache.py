@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from contextlib import redirect_stdout
 from typing import Any
 
 import msgspec
@@ -15,7 +16,6 @@ from weftnet.api.views import report, status
 from weftnet.api.views.metrics import exposition
 from weftnet.api.views.overview import overview
 from weftnet.api.views.printable import json_bytes
-from weftnet.base.console import literal_console
 from weftnet.cli.render import print_report
 from weftnet.contract.ipc import FlowCacheReport
 from weftnet.doctor.reported import _flow_cache as examine
@@ -33,8 +33,8 @@ def decoded(view: NodeView) -> Any:
 
 
 def tables(view: NodeView) -> str:
-    out = io.StringIO()
-    print_report(decoded(view), literal_console(out, pipe_width=200))
+    with redirect_stdout(io.StringIO()) as out:
+        print_report(decoded(view))
     return out.getvalue()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import redirect_stdout
 from io import StringIO
 from typing import Any
 
@@ -14,7 +15,6 @@ from msgspec.structs import replace
 from tests.api.views import FRESH, RANGE, SEEDED, THEM, US, node, sample, seen
 from weftnet.api.views import metrics, report, status
 from weftnet.api.views.printable import json_text
-from weftnet.base.console import literal_console
 from weftnet.base.names import PeerName
 from weftnet.cli.render import print_report
 from weftnet.ipam.address import Cidr
@@ -158,9 +158,8 @@ def test_an_election_shows_once_it_is_wanted() -> None:
 def test_the_report_for_people() -> None:
     text = StringIO()
     entries = (*SEEDED.entries, replace(SEEDED.entries[1], is_known=False, nick="\x1b[0m"))
-    print_report(
-        report.build(seen(replace(SEEDED, entries=entries))), literal_console(text, pipe_width=100)
-    )
+    with redirect_stdout(text):
+        print_report(report.build(seen(replace(SEEDED, entries=entries))))
     lines = [" ".join(line.split()) for line in text.getvalue().splitlines()]
     at = lines.index("Addresses of 10.32.0.0/16, 1 in use here")
     assert lines[at + 2 : at + 5] == [

@@ -3,51 +3,44 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any
 
 import msgspec
-from rich.console import Console
-from rich.table import Table
 
 from weftnet.api.views.printable import printable
-from weftnet.base.console import literal_console
 from weftnet.base.text import milliseconds
+from weftnet.cli.terminal import table
 from weftnet.contract import flow_cache
 from weftnet.contract.counters import Counter
 from weftnet.contract.status import ConnectionRecord, ForwarderRecord
 
-_WIDE: Final = 200
 
-
-def print_report(report: dict[str, Any], console: Console | None = None) -> None:
+def print_report(report: dict[str, Any]) -> None:
     """Print identity, connections, MAC addresses and every counter that is not zero."""
-    out = console or literal_console()
     router = report["Router"]
     state = "ready" if report["Ready"] else "not ready"
-    _print_line(out, f"{_peer(router)}  {state}  version {report['Version']}")
+    _print_line(f"{_peer(router)}  {state}  version {report['Version']}")
     if report["UptimeSeconds"] is not None:
         _print_line(
-            out,
             f"router up {report['UptimeSeconds']:.0f} s, capture {report['Capture']}, "
             f"loops {report['Loops']}, MTU {report['MTU']}, "
             f"bridge repairs {report['BridgeRepairs']}",
         )
     ignored, lost = router["MessagesIgnored"], router["UnicastsLost"]
     if ignored or lost:
-        _print_line(out, f"mesh messages ignored {ignored}, gossip unicasts lost {lost}")
+        _print_line(f"mesh messages ignored {ignored}, gossip unicasts lost {lost}")
     if cache := report["FlowCache"]:
-        _print_line(out, f"flow cache {flow_cache.summary(cache | {'RefusedPorts': ()})}")
+        _print_line(f"flow cache {flow_cache.summary(cache | {'RefusedPorts': ()})}")
         for port in cache["RefusedPorts"]:
-            _print_line(out, f"Not cached: {port['Reason']}")
+            _print_line(f"Not cached: {port['Reason']}")
     for warning in report["Warnings"]:
-        _print_line(out, f"Warning: {warning}")
+        _print_line(f"Warning: {warning}")
     connections = msgspec.convert(router["Connections"] or [], list[ConnectionRecord])
     forwarders = msgspec.convert(report["Forwarders"], list[ForwarderRecord])
     for each in forwarders:
         if each.degraded:
-            _print_line(out, f"Degraded: {each.label}: {each.degraded}")
+            _print_line(f"Degraded: {each.label}: {each.degraded}")
     _print_table(
-        out,
         "Connections",
         ("address", "state", "peer or error"),
         (
@@ -60,7 +53,6 @@ def print_report(report: dict[str, Any], console: Console | None = None) -> None
         ),
     )
     _print_table(
-        out,
         "Forwarders",
         ("peer", "cipher", "mtu", "rtt", "loss", "tx bytes", "rx bytes"),
         (
@@ -76,16 +68,14 @@ def print_report(report: dict[str, Any], console: Console | None = None) -> None
             for each in forwarders
         ),
     )
-    _print_ranges(out, report.get("IPAM"))
+    _print_ranges(report.get("IPAM"))
     _print_table(
-        out,
         f"MAC addresses ({router['MACsTotal']})",
         ("mac", "peer", "last seen"),
         ((each["Mac"], _peer(each), each["LastSeen"]) for each in router["MACs"] or ()),
     )
     meanings = {counter.value: counter.meaning for counter in Counter}
     _print_table(
-        out,
         "Counters",
         ("counter", "value", "meaning"),
         (
@@ -98,7 +88,6 @@ def print_report(report: dict[str, Any], console: Console | None = None) -> None
 
 def print_paths(report: dict[str, Any]) -> None:
     """Print for each neighbour which frames the kernel and the router forward, and how many."""
-    out = literal_console(pipe_width=_WIDE)
     rows: list[tuple[object, ...]] = []
     for each in msgspec.convert(report["Forwarders"], list[ForwarderRecord]):
         sent, received = each.kernel_tx_frames, each.kernel_rx_frames
@@ -108,16 +97,12 @@ def print_paths(report: dict[str, Any]) -> None:
             kernel, router = f"none: {reason}", "all"
         rows.append((each.label, "kernel (fastdp)", sent, received, kernel))
         rows.append(("", "router (sleeve)", *by_router, router))
-    _print_table(
-        out, "Forwarding paths", ("peer", "path", "sent", "received", "which frames"), rows
-    )
+    _print_table("Forwarding paths", ("peer", "path", "sent", "received", "which frames"), rows)
     if not rows:
-        _print_line(
-            out, "No frames are forwarded: the node has no connected peer; see weft status."
-        )
+        _print_line("No frames are forwarded: the node has no connected peer; see weft status.")
 
 
-def _print_ranges(out: Console, ipam: dict[str, Any] | None) -> None:
+def _print_ranges(ipam: dict[str, Any] | None) -> None:
     """Print the number of addresses that each peer owns, the largest first."""
     shares: dict[tuple[str, str, bool], int] = {}
     for entry in (ipam or {}).get("Entries") or ():
@@ -125,7 +110,6 @@ def _print_ranges(out: Console, ipam: dict[str, Any] | None) -> None:
         shares[key] = shares.get(key, 0) + entry["Size"]
     if ipam is not None:
         _print_table(
-            out,
             f"Addresses of {ipam['Range']}, {ipam['ActiveIPs']} in use here",
             ("peer", "addresses", ""),
             (
@@ -141,18 +125,11 @@ def _peer(each: dict[str, Any]) -> str:
     return f"{each['Name']}({each['NickName']})"
 
 
-def _print_line(out: Console, text: str) -> None:
-    out.print(printable(text))
+def _print_line(text: str) -> None:
+    print(printable(text))
 
 
-def _print_table(
-    out: Console, title: str, columns: tuple[str, ...], rows: Iterable[tuple[object, ...]]
-) -> None:
-    table = Table(title=title, title_justify="left", box=None, pad_edge=False)
-    for column in columns:
-        table.add_column(column, overflow="fold")
-    for row in rows:
-        table.add_row(*("" if cell is None else printable(str(cell)) for cell in row))
-    if table.row_count:
-        out.print()
-        out.print(table)
+def _print_table(title: str, columns: tuple[str, ...], rows: Iterable[tuple[object, ...]]) -> None:
+    cells = [["" if cell is None else printable(str(cell)) for cell in row] for row in rows]
+    if cells:
+        print(f"\n{title}\n{table(columns, cells)}", end="")

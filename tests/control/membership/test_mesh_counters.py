@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+from contextlib import redirect_stdout
 
 import msgspec
 
@@ -10,7 +11,6 @@ from tests.api.views import node
 from tests.sim.mesh.net import SimulatedMesh, name_of
 from weftnet.api.views import report
 from weftnet.api.views.printable import json_bytes
-from weftnet.base.console import literal_console
 from weftnet.cli.render import print_report
 from weftnet.control.membership.mesh_view import PeerViews, membership
 from weftnet.mesh.gossip.gossip import UnicastOnly
@@ -21,7 +21,8 @@ def report_of(mesh: Mesh) -> tuple[dict, str]:
     """Return the part ``Router`` of the JSON report, and the text of the report."""
     view = node(membership(mesh, (), PeerViews()))
     decoded, out = msgspec.json.decode(json_bytes(report.build(view))), io.StringIO()
-    print_report(decoded, literal_console(out, pipe_width=200))
+    with redirect_stdout(out):
+        print_report(decoded)
     return decoded["Router"], out.getvalue()
 
 

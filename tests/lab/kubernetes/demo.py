@@ -18,9 +18,9 @@ from rich.text import Text
 
 from tests.lab.kubernetes import programs, web
 from tests.lab.kubernetes.cluster import Cluster
-from weftnet.base.console import literal_console
 from weftnet.base.errors import WeftError
 from weftnet.lab.demo import view as demo_view
+from weftnet.lab.demo.console import literal_console
 from weftnet.lab.signals import until_signal
 
 NODES: Final = 3

@@ -13,7 +13,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Column, Table
 from rich.text import Text
 
-from weftnet.base.console import literal_console
+from weftnet.lab.demo.console import literal_console
 from weftnet.lab.demo.details import number, show_details
 from weftnet.lab.demo.results import Findings, PairResult, Summary
 

@@ -9,7 +9,7 @@ import pytest
 from rich.table import Table
 
 from tests.tree import tracked
-from weftnet.base.console import literal_console
+from weftnet.lab.demo.console import literal_console
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The console for all output through the library rich. It prints strings literally, not as markup.
+"""The demo's console, from the library rich. It prints strings literally, not as markup.
 
 By default rich turns the ``:ab:`` of a MAC address into an emoji, reads ``[udp-blocked]`` as a
 style, and colours whatever looks like a number. To apply a style, print a ``rich.text.Text``.
