@@ -26,7 +26,7 @@ from typing import Final
 
 import anyio
 
-from weftnet.base.errors import PlatformError, WeftError
+from weftnet.base.errors import PlatformError, RemoteProtocolError, WeftError
 from weftnet.base.late import Late
 from weftnet.base.log import kv, setup
 from weftnet.base.reconciler import Work, failing_tasks, keep_running
@@ -61,6 +61,7 @@ from weftnet.crypto.sealed import SealedBox
 from weftnet.linux.devices import PORT, index_of
 from weftnet.linux.underlay import is_recursive
 from weftnet.native.datapath import Datapath
+from weftnet.native.floods import FloodTable
 from weftnet.options.node import NO_THREADS, RouterOptions
 from weftnet.router.bridge_repair import open_port
 from weftnet.router.connections.connections import SleeveConnections
@@ -74,7 +75,6 @@ from weftnet.router.direct_paths.paths import DirectPaths
 from weftnet.router.fast_path.esp import EspManager
 from weftnet.router.fast_path.fast_path import FastPath, FastPathRef, NoFastPath
 from weftnet.router.fast_path.kernel import KernelPath, remove_inherited_path
-from weftnet.router.floods import Floods
 from weftnet.router.flow_cache.cache import FlowCache
 from weftnet.router.handover import (
     Handover,
@@ -167,8 +167,9 @@ class Router:
             None if handover is None else handover.data.instance,
         )
         self._drainer = Drainer(self._link, self._table)
-        self._floods = Floods(self._datapath, self._link.emit)
-        self._link.lost.connect(self._floods.control_lost)
+        self._floods = FloodTable(self._datapath)
+        # Without control, nobody keeps the table of receivers up to date.
+        self._link.lost.connect(partial(self._limit_floods, FloodUpdate(None, replace=True)))
         self._static_links = StaticLinks(self._datapath, settings.host, self._path_changed)
         self._connections = SleeveConnections(
             self._datapath,
@@ -226,7 +227,6 @@ class Router:
                     self._connections.take_over(handover.data.keys)
                     self._paths.take_over(handover.data.paths)
                     handover.fill_fdb(self._datapath, self._table)
-                    self._floods.table.add_memberships(handover.data.memberships, time.monotonic())
                 tasks.start_soon(keep_running, "link its router to control", self._link.run)
                 await self._state.wait_for_snapshot()
                 tasks.start_soon(self._static_links.run)
@@ -263,11 +263,21 @@ class Router:
         watchers: dict[str, Work] = {
             "adapt its datagrams to the host's routes": follow_routes,
             "drop departed peers": self._state.drop_unpinned,
-            "snoop multicast groups": partial(self._floods.run, running.port_fd),
         }
         if not was_encrypted:
             watchers["lower the MTU for encryption"] = partial(self._follow_encryption, running)
         return watchers
+
+    def _limit_floods(self, message: FloodUpdate) -> None:
+        """Apply control's settings and receivers. Raises RemoteProtocolError for a bad table."""
+        try:
+            self._floods.update(message.removed, message.added, replace=message.replace)
+        except ValueError as err:
+            raise RemoteProtocolError(f"control link: {err}") from err
+        if (new := message.settings) is None:
+            self._floods.configure(enabled=False)
+        else:
+            self._floods.configure(new.prefix, new.first, new.last, new.floods_per_s)
 
     async def drain(self) -> None:
         """Wait until other peers no longer relay through this router. Call this before a stop."""
@@ -419,7 +429,7 @@ class Router:
         elif isinstance(message, PathVerdicts):
             self._state.apply_verdicts(message)
         elif isinstance(message, FloodUpdate):
-            self._floods.update(message)
+            self._limit_floods(message)
         elif isinstance(message, Drain):
             self._drainer.handle(message)
         elif isinstance(message, Snapshot):

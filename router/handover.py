@@ -5,7 +5,7 @@ router, the *successor*, connects to it and sends its address, port, bridge and 
 predecessor waits until control has all its connections, then stops forwarding and hands over:
 
 - its open descriptors: the UDP sockets and TAPs, in which frames queue meanwhile;
-- its peers, connections, direct paths, MAC addresses and multicast listeners;
+- its peers, connections, direct paths and MAC addresses;
 - each key with its sequence numbers, and the state of its renewal.
 
 The successor continues as the same router, so neither control nor the neighbours notice the change.
@@ -39,7 +39,6 @@ from weftnet.base.log import kv
 from weftnet.contract.ipc import SCHEMA_VERSION, ConnectionSpec, Snapshot
 from weftnet.crypto.sealed import Progress, progress
 from weftnet.native.datapath import Datapath
-from weftnet.native.floods import FloodTable, Membership
 from weftnet.native.sockets import SocketPair
 from weftnet.options.node import RouterOptions
 from weftnet.router.connections.connections import SleeveConnection, SleeveConnections
@@ -98,7 +97,6 @@ class HandoverData(msgspec.Struct, frozen=True):
     #: The mask of GSO types that the TAP accepts.
     joins: int
     paths: tuple[HandedPath, ...] = ()
-    memberships: tuple[Membership, ...] = ()
     #: The state of the key renewal, by neighbour.
     keys: dict[bytes, HandedKeys] = {}
 
@@ -147,8 +145,7 @@ def handover_data(
         mixed=table.flags.is_mixed,
     )
     macs = tuple((mac, names[peer]) for mac, peer, _ in entries if peer in names)
-    memberships = tuple(FloodTable(datapath).snooped(time.monotonic()).joined)
-    return HandoverData(instance, state, used, macs, gso_types, paths, memberships, keys)
+    return HandoverData(instance, state, used, macs, gso_types, paths, keys)
 
 
 def _with_current_state(

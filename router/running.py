@@ -156,10 +156,6 @@ class Running:
         upcalls = [fast.kernel.upcall_fd] if isinstance(fast, FastPath) else []
         return [self.port.fileno(), *upcalls]
 
-    def port_fd(self) -> int:
-        """Return the descriptor of the bridge port in use."""
-        return self.port.fileno()
-
     @asynccontextmanager
     async def forwarding(self, reopen: OpenFastPath | None) -> AsyncIterator[None]:
         """Forward frames while the ``with`` block runs. After the block, no thread sends any more.

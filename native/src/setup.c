@@ -82,7 +82,7 @@ wn_datapath *wn_datapath_new(void)
         free(dp);
         return NULL;
     }
-    dp->moves.fd = dp->wanted.fd = dp->floods.fd = -1;
+    dp->moves.fd = dp->wanted.fd = -1;
     dp->streams.epoll = dp->streams.ended_fd = -1;
     wn_rwlock_init(&dp->lock);
     wn_rwlock_init(&dp->step_lock);
@@ -124,7 +124,6 @@ void wn_datapath_swap(wn_datapath *dp, wn_tables *tables)
     wn_wrlock(&dp->lock);
     wn_tables *old = dp->tables;
     dp->tables = tables;
-    wn_receivers_check(dp);
     if (old) {
         wn_trees_compare(old, tables, wn_coarse_ms(dp));
         pthread_mutex_lock(&dp->fdb_lock);
@@ -133,7 +132,6 @@ void wn_datapath_swap(wn_datapath *dp, wn_tables *tables)
                 wn_fdb_forget_peer(dp->fdb, i);
                 wn_path_postpone(dp, i, 0);
                 dp->floods.epochs[i]++;
-                dp->floods.took_directed[i] = false;
             }
         if (old->ourself != tables->ourself)
             wn_fdb_forget_peer(dp->fdb, old->ourself);

@@ -5,7 +5,6 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from tests.api.views import THEM, forwarder, member, node, pair
-from weftnet.api.node_view import FloodsView
 from weftnet.api.views import connections, metrics, status
 from weftnet.api.views.overview import overview
 from weftnet.api.views.printable import json_text
@@ -91,7 +90,5 @@ def test_a_stray_loss_changes_no_line_that_scripts_read():
 
 
 def test_status_says_what_is_still_flooded():
-    assert "Floods" not in status.summary(node(floods=FloodsView("the network is small")))
-    limited = FloodsView(multicast_flooded="the network has old routers", groups=3)
-    line = "limited, except multicast (the network has old routers); groups with listeners here: 3"
-    assert f"Floods: {line}\n" in status.summary(node(floods=limited))
+    assert "Floods" not in status.summary(node())
+    assert "Floods: limited, except multicast\n" in status.summary(node(limits_floods=True))

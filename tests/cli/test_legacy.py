@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from tests.control.processes import weft
 from weftnet.base.errors import ConfigError
+from weftnet.cli.launch.control import run_supervised
 from weftnet.cli.legacy import IGNORED, REJECTED, strip_legacy
 
 
@@ -117,3 +118,9 @@ def test_on_the_command_line(tmp_path: object) -> None:
     again = weft("control", "--print-peer-name", *prefix)
     assert again.stdout == done.stdout
     assert len(done.stdout) == 18
+
+
+def test_control_starts_with_the_options_of_a_supervisor_of_0_6_0() -> None:
+    """The values are checked only after all names, so this error shows that the flag has passed."""
+    with pytest.raises(ConfigError, match=r"^--flood-limit"):
+        run_supervised(["--no-multicast-snooping", "--flood-limit=-1"])

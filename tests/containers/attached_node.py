@@ -177,7 +177,6 @@ async def running(
         )
         containers = ContainerService(
             ControlOptions(),
-            NAME,
             found,
             state,
             service,

@@ -145,7 +145,7 @@ def test_a_retained_connection_ends_with_its_password():
 def test_as_many_retained_peers_are_announced_as_fit_the_record():
     site = KeeperOnSimulatedMesh()
     mesh = site.net.hosts[1].mesh
-    mesh.describe(groups=bytes(1024))
+    mesh.describe(node="n" * 1024)
     retain(site, 3, *range(4, 250))
     assert site.without_hub() == NOTHING
     assert site.keeper.reaches(name_of(249))

@@ -216,7 +216,6 @@ def own() -> None:
     record = {"others": bytes(8), "strays": [bytes(4), KEY[:16]], "ports": [["dns", "x"]]}
     write("pods", "record", msgspec.msgpack.encode(record))
     write("tcp", "short", b"123")
-    write("floods", "ranges", bytes.fromhex("0a2000000a2000ff ef010203ffffffff"))
     write("update", "mesh", update_of(4))
     features = gob.string_map_stream(FEATURES.to_map())
     write("intro", "sealed", b"\x06" + features)

@@ -23,7 +23,6 @@ TARGETS: Final[dict[str, Callable[[bytes], None]]] = {
     "ebtables_table": packet_filters.ebtables_table,
     "envelope": wire.envelope,
     "features": wire.features,
-    "floods": wire.floods,
     "frames": wire.frames,
     "gob": wire.gob_stream,
     "intro": wire.intro,

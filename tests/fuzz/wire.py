@@ -22,14 +22,7 @@ from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import CryptoError, DecryptError, RemoteProtocolError
 from weftnet.base.go import gob
 from weftnet.base.names import PeerName
-from weftnet.containers.derived_macs import DerivedMacs
 from weftnet.contract import ipc
-from weftnet.control.floods import (
-    decode_groups,
-    decode_unused,
-    encode_groups,
-    encode_unused,
-)
 from weftnet.control.paths import messages as direct_paths
 from weftnet.control.ping import frames as ping_frames
 from weftnet.control.ping.network import Network
@@ -42,7 +35,6 @@ from weftnet.ipam.address import Cidr
 from weftnet.ipam.allocate import Allocate
 from weftnet.ipam.allocator.allocator import Allocator
 from weftnet.ipam.claim import Claim
-from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.options import AllocatorOptions, KnownPeer, Mode
 from weftnet.ipam.store import StoredIpam
 from weftnet.linux.packet_filter.packet_log import decode_packets
@@ -399,17 +391,6 @@ def path_offers(data: bytes) -> None:
         for ip, port in filter(None, map(direct_paths.unpack_endpoint, message.own + message.seen)):
             assert 0 < port < 1 << 16
             assert not ip_address(ip).is_loopback
-
-
-def floods(data: bytes) -> None:
-    """Read the groups of a record, and a donor's unused addresses; both can be said again."""
-    if (groups := decode_groups(data)) is not None:
-        assert decode_groups(encode_groups(groups)) == groups
-    unused = decode_unused(data)
-    assert decode_unused(encode_unused(unused)) == unused
-    macs = DerivedMacs(PeerName.parse("ce:01::01"), "weave", AddressMapping())
-    macs.add_unused(unused)
-    assert all(start < end for start, end in macs.history().unused)
 
 
 def packet_log(data: bytes) -> None:

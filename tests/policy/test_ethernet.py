@@ -13,7 +13,6 @@ from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.kernel import tables, transact
 from tests.policy.wire import Probe, RealPodBridge, Station, packet
-from weftnet.router.floods import igmp_query
 
 PORTS = ("vethwepl0", "vethwepl1", "vethwepl2")
 MACS = [bytes([0x0A, 0, 0, 0, 1, number]) for number in range(3)]
@@ -117,7 +116,12 @@ def test_multicast_egress() -> None:
 
 
 @in_new_netns
-def test_igmp_passes_so_that_the_router_knows_the_groups_of_isolated_pods() -> None:
+def test_igmp_passes_so_that_a_querier_learns_the_groups_of_isolated_pods() -> None:
+    query = bytes(
+        Ether(src="02:00:00:00:00:99", dst="01:00:5e:00:00:01")
+        / IP(src="0.0.0.0", dst="224.0.0.1", proto=2, ttl=1)
+        / b"\x11".ljust(12, b"\0")
+    )
     report = bytes(
         Ether(src=MACS[0].hex(":"), dst="01:00:5e:00:00:16")
         / IP(src="10.32.0.1", dst="224.0.0.22", proto=2, ttl=1)
@@ -127,7 +131,7 @@ def test_igmp_passes_so_that_the_router_knows_the_groups_of_isolated_pods() -> N
     spec = "podSelector: {matchLabels: {pod: p0}}\npolicyTypes: [Ingress, Egress]"
     with RealPodBridge(PORTS) as wire:
         transact(tables(spec).replace())
-        assert receivers(wire, (PORTS[2], igmp_query())) == [0, 1]
+        assert receivers(wire, (PORTS[2], query)) == [0, 1]
         assert receivers(wire, (PORTS[0], report)) == [1, 2]
         assert receivers(wire, (PORTS[0], routable)) == []
 

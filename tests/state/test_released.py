@@ -27,7 +27,6 @@ from weftnet.cni.pending_releases import PendingReleases
 from weftnet.cni.records import AddressRecords
 from weftnet.containers.persistent.entries import EntryStore
 from weftnet.containers.records import AttachmentStore
-from weftnet.control import mac_history
 from weftnet.control.membership import configured_peers
 from weftnet.docker.network_ids import Networks
 from weftnet.docker.settings import Network
@@ -106,7 +105,6 @@ def load_state_file(state: StateStore) -> dict[str, Any]:
     attachments = AttachmentStore(state).load()
     networks = Networks(state, *[cast("Any", None)] * 3)  # loading needs no other service
     ids = state.rows("SELECT substr(key, 16) FROM setting WHERE key GLOB 'docker-network:*'")
-    history = state.setting(mac_history._SETTING)
     return {
         "name": str(state.name()),
         "peers": state.peers(),
@@ -137,7 +135,6 @@ def load_state_file(state: StateStore) -> dict[str, Any]:
             for owner, one in sorted(NameStore(state).load().items())
         ],
         "Docker networks": [(each, _released(networks.get(each))) for (each,) in sorted(ids)],
-        "MAC history": history and msgspec.json.decode(history, type=mac_history._Stored),
         # without the setting, the loader would write one
         "allowed peers": state.setting("kube_peers") and node_gate._load(state),
     }
@@ -233,8 +230,9 @@ def test_every_file_and_row_has_a_loader(name: str, tmp_path: Path) -> None:
         columns = ", ".join(each[1] for each in execute(f"PRAGMA table_info({table})")[:2])
         for row in execute(f"SELECT {columns} FROM {table}"):
             execute(f"DELETE FROM {table} WHERE ({columns}) = (?, ?)", *row)
+            is_ignored = row[0] == "mac-history"  # only releases up to 0.6.0 use this setting
             is_exempt = row[0] in READ_BY_NODES or row == (configured_peers._MET, "")  # no entry
-            assert is_exempt or load(tmp_path) != whole, (table, row)
+            assert is_ignored or is_exempt or load(tmp_path) != whole, (table, row)
             database.write_bytes(content)
 
 

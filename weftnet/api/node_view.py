@@ -32,31 +32,6 @@ from weftnet.nameserver.status import NamesView
 from weftnet.policy.status import PolicyView
 
 
-class FloodsView(msgspec.Struct, frozen=True):
-    """Which broadcast and multicast frames this node floods to all peers, and why.
-
-    ``flooded`` is the reason why all such frames are flooded, and ``multicast_flooded`` the reason
-    why all multicast is. Each is "" if those frames go only to the peers that need them.
-
-    ``groups`` is the number of multicast groups that this node asks its peers for. It is None if
-    the node asks for all groups; ``listens_to_all`` then gives the reason.
-    """
-
-    flooded: str = ""
-    multicast_flooded: str = ""
-    groups: int | None = None
-    listens_to_all: str = ""
-
-    @property
-    def summary(self) -> str:
-        """The line for status; "" while everything is flooded, as in any small network."""
-        if self.flooded:
-            return ""
-        but = f", except multicast ({self.multicast_flooded})" if self.multicast_flooded else ""
-        groups = f"all ({self.listens_to_all})" if self.groups is None else self.groups
-        return f"limited{but}; groups with listeners here: {groups}"
-
-
 class MembershipView(msgspec.Struct, frozen=True):
     """The peers of the network and the connections of this node.
 
@@ -129,7 +104,7 @@ class SubsystemViews(NamedTuple):
     containers: AttachmentsView | None = None
     docker: DriverView | None = None
     names: NamesView | None = None
-    floods: FloodsView | None = None
+    limits_floods: bool = False
     policy: PolicyView | None = None
 
 
@@ -162,7 +137,7 @@ class NodeView(msgspec.Struct, frozen=True):
     containers: AttachmentsView | None = None
     names: NamesView | None = None
     policy: PolicyView | None = None
-    floods: FloodsView | None = None
+    limits_floods: bool = False
     docker: DriverView | None = None
     #: None if the node has no networks by name.
     networks: KnownNetworks | None = None

@@ -36,7 +36,11 @@ _CLOUD: Final = "there is no hosted discovery; name a peer to connect to"
 #: Maps each flag of Weave Net that is on by default in Weftnet to the flag that turns it off.
 INVERTED: Final[dict[str, str]] = {"--plugin": "--no-docker-plugin"}
 
+#: A flag of release 0.6.0. Its users have it in weft.env, from which an upgrade removes it.
+NO_SNOOPING: Final = "--no-multicast-snooping"
+
 IGNORED: Final[dict[str, _Ignored]] = {
+    NO_SNOOPING: _Ignored("multicast always reaches every host", takes_value=False),
     "--profile": _Ignored("use an external profiler, such as perf or py-spy"),
     "--datapath": _Ignored(_OVS),
     "--no-bridged-fastdp": _Ignored(_OVS, takes_value=False),

@@ -23,6 +23,7 @@ from weftnet.cli.commands.cni import DEFAULT_CONFIG_DIR
 from weftnet.cli.commands.stop import control_pid, node_pid, stop
 from weftnet.cli.launch import service
 from weftnet.cli.launch.stored import Stored
+from weftnet.cli.legacy import strip_legacy
 from weftnet.cli.removal import Removal
 from weftnet.cli.terminal import notify
 from weftnet.cni import install
@@ -91,7 +92,8 @@ def uninstall() -> bool:
 def _stored_options() -> LaunchOptions:
     """Return the options of the host's service, which may name other paths than the usual ones."""
     try:
-        return parse_options(LaunchOptions, "weft launch", Stored().file.arguments)
+        arguments, _ = strip_legacy(Stored().file.arguments)
+        return parse_options(LaunchOptions, "weft launch", arguments)
     except ConfigError:
         return LaunchOptions()
 

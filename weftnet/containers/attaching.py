@@ -26,7 +26,6 @@ from weftnet.base.errors import (
 )
 from weftnet.base.ip import Interface
 from weftnet.containers.allocations import NO_IPAM, Allocations
-from weftnet.containers.derived_macs import DerivedMacs
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import DesiredInterface, VethPair, logged
 from weftnet.containers.inventory import is_other_end_in
@@ -109,7 +108,6 @@ class Attaching:
     """One attach of a locked container, whose addresses are allocated under ``ident``.
 
     ``holder_of`` returns the ident of another attachment on this host that has an address, or "".
-    ``other_macs`` returns the MAC addresses of the other attachments.
     """
 
     def __init__(
@@ -122,8 +120,6 @@ class Attaching:
         *,
         legacy_name: bool,
         holder_of: Callable[[Interface], str],
-        macs: DerivedMacs | None,
-        other_macs: Callable[[], set[str]],
         admitting: Admitting,
     ) -> None:
         self.ident = ident
@@ -133,8 +129,6 @@ class Attaching:
         self._request = request
         self._legacy_name = legacy_name
         self._holder_of = holder_of
-        self._macs = macs
-        self._other_macs = other_macs
         self._admitting = admitting
         self._admission = contextlib.AsyncExitStack()
         self._waiting = anyio.CancelScope()
@@ -145,7 +139,7 @@ class Attaching:
         self._held_before: tuple[Interface, ...] = ()
         #: The addresses that the container is about to get.
         self.obtained: list[Interface] = []
-        #: The MAC address that the container is about to get; "" while it is undecided.
+        #: The MAC address that the container has asked for; "" if the kernel chooses one.
         self.mac = request.mac or ""
         self._pair: VethPair | None = None
 
@@ -200,41 +194,20 @@ class Attaching:
         """Create the interface with the obtained addresses, and return its record."""
         every = dict.fromkeys((*begun.addresses, *self.obtained))
         addresses = tuple(sorted(every, key=lambda each: each.version))
-        desired = self._with_mac(replace(self._desired(addresses), label=begun.label))
+        desired = replace(self._desired(addresses), label=begun.label)
         if taken := self._allocations.taken(self.ident, addresses):
             # The container will be disconnected. Its announcement would divert the other's clients.
-            desired = replace(desired, silent=(*desired.silent, *taken))
+            desired = replace(desired, silent=taken)
         port = Port(begun.mac or desired.mac or "", addresses, begun.bridge)
         await self._admission.enter_async_context(self._admitting(begun.host_ifname, port))
         self._pair = await self._host.run(self._attach, desired)
-        record = replace(
+        return replace(
             begun,
             addresses=addresses,
             mac=self._pair.mac,
             mtu=self._pair.mtu,
             host_ifname=self._pair.host_ifname,
         )
-        if self._macs is not None:
-            self._macs.attached(
-                record, announced=self._request.netns is not None and self._pair.created
-            )
-        return record
-
-    def _with_mac(self, desired: DesiredInterface) -> DesiredInterface:
-        """Return ``desired`` with a derived MAC address, unless the request gives another one.
-
-        The result also lists the addresses that need no gratuitous ARP or neighbour advertisement.
-        :mod:`weftnet.containers.derived_macs` explains both the derivation and that list.
-        """
-        macs, bridge, addresses = self._macs, desired.bridge, desired.addresses
-        if macs is None or not macs.enabled:
-            return desired
-        mac = desired.mac or macs.choose(bridge, addresses, self._other_macs())
-        self.mac = mac or ""
-        if not macs.is_derived(mac, addresses):
-            return desired
-        silent = macs.needing_no_announcement(bridge, mac, addresses)
-        return replace(desired, mac=mac, has_derived_mac=True, silent=silent)
 
     def _is_here(self, before: Attachment) -> bool:
         """Return whether the earlier attachment is in the requested namespace."""

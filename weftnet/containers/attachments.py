@@ -39,7 +39,6 @@ from weftnet.base.ip import Interface
 from weftnet.containers.allocations import Allocations, OtherIpams
 from weftnet.containers.attaching import Admitting, Attaching, AttachRequest
 from weftnet.containers.delays import Delays
-from weftnet.containers.derived_macs import DerivedMacs
 from weftnet.containers.duplicates import DuplicateAddresses
 from weftnet.containers.host_access import HostAccess
 from weftnet.containers.interfaces import Attacher, logged
@@ -128,7 +127,6 @@ class Attachments:
         files: HostFiles | None = None,
         *,
         legacy_names: bool = False,
-        macs: DerivedMacs | None = None,
         require_rules: Callable[[], Awaitable[None]] = anyio.lowlevel.checkpoint_if_cancelled,
         admitting: Admitting = lambda _name, _port: contextlib.nullcontext(),
         announce_to_peers: Callable[[], Awaitable[None]] | None = None,
@@ -142,7 +140,6 @@ class Attachments:
         waiting = tuple if addresses is None else addresses.waiting
         self.delays = Delays(store.disk, self.host.queue, waiting)
         self._legacy_names = legacy_names
-        self._macs = macs
         self._require_rules = require_rules
         self._admitting = admitting
         #: Awaited before an attach returns, so that other hosts learn the new addresses.
@@ -182,8 +179,6 @@ class Attachments:
                     # name, which must then contain the beginning of the ID.
                     legacy_name=self._legacy_names or request.netns is None,
                     holder_of=partial(self._holder_of, key),
-                    macs=self._macs,
-                    other_macs=partial(self._other_macs, key),
                     admitting=self._admitting,
                 )
                 try:
@@ -319,13 +314,6 @@ class Attachments:
             if other != key and any(each.ip == address.ip for each in addresses):
                 return ident
         return ""
-
-    def _other_macs(self, key: Key) -> set[str]:
-        """Return the MAC addresses of all attachments but ``key``, including unfinished ones."""
-        taken, own = set(self.registry.by_mac), self.registry.get(*key)
-        if own is not None and self.registry.by_mac[own.mac] == [own]:
-            taken.remove(own.mac)
-        return taken | {attach.mac for other, attach in self._running.items() if other != key}
 
     def _adopted_as(self, container: str, ifname: str) -> str:
         """Return the host end's name if it serves as the ID of a container of Weave Net; else "".

@@ -10,8 +10,7 @@ it are removed.
 3. The host end gets hairpin mode and its alias, a link attribute that names the container, and goes
    up. Then one netlink batch adds the addresses to the container's end, brings that end up and adds
    the routes.
-4. Once the bridge's port forwards, the addresses are announced, except those that need no
-   announcement (:mod:`weftnet.containers.derived_macs`).
+4. Once the bridge's port forwards, the addresses are announced.
 5. The multicast route comes last, because programs wait for it as the sign that all is done.
 
 Docker insists on moving and configuring the container's end itself. So :meth:`Attacher.offer` makes
@@ -52,7 +51,6 @@ from weftnet.linux.links import Link, find_link, find_link_of, read_link
 from weftnet.linux.netns import Netns
 from weftnet.linux.rtnetlink import Response, RouteSocket
 from weftnet.linux.settings.interfaces import (
-    announce_changes,
     disable_ipv6,
     enable_ipv6,
     guard_container_end,
@@ -77,8 +75,7 @@ class DesiredInterface(msgspec.Struct, frozen=True):
     - ``mtu``: None means the bridge's MTU.
     - ``mac``: None lets the kernel choose.
     - ``label``: a name for people, which is written into the host end's alias.
-    - ``has_derived_mac``: see :mod:`weftnet.containers.derived_macs`.
-    - ``silent``: the addresses that need no announcement with that derived MAC address.
+    - ``silent``: the addresses that must not be announced, because another container has them.
     - ``may_get_qdisc``: another CNI plugin may add an ingress qdisc to the host end. The node then
       adds no qdisc, because the two cannot coexist.
     """
@@ -94,7 +91,6 @@ class DesiredInterface(msgspec.Struct, frozen=True):
     multicast_route: bool = False
     legacy_name: bool = False
     label: str = ""
-    has_derived_mac: bool = False
     silent: tuple[Interface, ...] = ()
     may_get_qdisc: bool = False
 
@@ -149,8 +145,6 @@ class Attacher:
         self._has_flow_cache = has_flow_cache
         self.host = RouteSocket()
         self._announcer = ArpAnnouncer()
-        #: Pairs with derived MAC addresses that await :meth:`finish`, by host end.
-        self._offered: dict[str, DesiredInterface] = {}
 
     def close(self) -> None:
         """Close the netlink socket and cancel the remaining announcements."""
@@ -200,8 +194,6 @@ class Attacher:
         except BaseException:
             self._delete_named(host.name)
             raise
-        if desired.has_derived_mac:
-            self._offered[host.name] = desired
         return _pair(desired, bridge, host, container, created=True, added=())
 
     def finish(self, netns: Netns, host_name: str) -> bool:
@@ -219,8 +211,7 @@ class Attacher:
             return False
         netns.run(lambda: guard_container_end(seen.ifname))
         self._await_forwarding(host)
-        desired = self._offered.pop(host_name, None)
-        self._announce(netns, host, seen.ifname, seen.mac, seen.addresses, desired)
+        self._announce(netns, host, seen.ifname, seen.mac, seen.addresses)
         return True
 
     def _bridge(self, desired: DesiredInterface) -> Link:
@@ -349,7 +340,8 @@ class Attacher:
         for response in responses:
             response.check(errno.EEXIST)  # an address or route that existed before stays as it is
         self._await_forwarding(host)
-        self._announce(job.netns, host, desired.ifname, container.mac, job.added, desired)
+        announced = [each for each in job.added if each not in desired.silent]
+        self._announce(job.netns, host, desired.ifname, container.mac, announced)
         if desired.multicast_route:
             if has_ipv6(desired.addresses):
                 job.inside.one(req.add_ipv6_multicast_route(container.index), errno.EEXIST)
@@ -383,18 +375,8 @@ class Attacher:
         )
 
     def _announce(
-        self,
-        netns: Netns,
-        host: Link,
-        ifname: str,
-        mac: str,
-        addresses: Sequence[Interface],
-        desired: DesiredInterface | None,
+        self, netns: Netns, host: Link, ifname: str, mac: str, addresses: Sequence[Interface]
     ) -> None:
-        if desired is not None and desired.has_derived_mac and desired.mac == mac:
-            netns.run(lambda: announce_changes(ifname))
-        if desired is not None and desired.mac in (None, mac):
-            addresses = [each for each in addresses if each not in desired.silent]
         source = Mac.parse(mac)
         if frames := [announcement(source, each.ip) for each in addresses]:
             sock = netns.run(lambda: announcing_socket(ifname))
@@ -467,7 +449,6 @@ class Attacher:
 
     def _delete(self, link: Link) -> bool:
         self._announcer.cancel(link.name)
-        self._offered.pop(link.name, None)
         return self.host.one(req.delete_link(link.index, link.name), errno.ENODEV).errno == 0
 
     def _unmarked_host_end(self, netns: Netns, ifname: str) -> Link | None:

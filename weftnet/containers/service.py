@@ -15,12 +15,10 @@ from msgspec.structs import replace
 
 from weftnet.base.errors import WeftError
 from weftnet.base.ip import Address, Family
-from weftnet.base.names import PeerName
 from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.containers.address_release import AttachmentReleases, CheckAlive
 from weftnet.containers.allocations import OtherIpams
 from weftnet.containers.attachments import Attachments, AttachmentsView
-from weftnet.containers.derived_macs import DerivedMacs
 from weftnet.containers.foreign_routes import ForeignRoutes
 from weftnet.containers.interfaces import Attacher
 from weftnet.containers.liveness.service import ContainerLiveness
@@ -41,7 +39,7 @@ from weftnet.host.firewall.ports import Ports, Published
 from weftnet.host.service import HostService
 from weftnet.ipam.database import IpamStore
 from weftnet.ipam.idents import EXPOSE_IDENT
-from weftnet.ipam.service import IpamService, mapping_of
+from weftnet.ipam.service import IpamService
 from weftnet.linux.devices import index_of
 from weftnet.linux.links import find_link
 from weftnet.linux.routes import list_routes
@@ -68,7 +66,7 @@ def find_containers(
 
 
 class ContainerService:
-    """The container subsystem of the node ``name``. Call :meth:`run` only once.
+    """The container subsystem of a node. Call :meth:`run` only once.
 
     ``found`` has the attachments that existed when the node started. For ``router_answers``, see
     :class:`MacAnnouncer`.
@@ -77,7 +75,6 @@ class ContainerService:
     def __init__(
         self,
         options: ControlOptions,
-        name: PeerName,
         found: Recovered,
         state: StateStore,
         ipam: IpamService | None,
@@ -96,7 +93,6 @@ class ContainerService:
         self.stored = found.store.load()
         #: Set once the router has made the bridge.
         self.bridge_ready = anyio.Event()
-        self.macs = DerivedMacs(name, own_bridge, mapping_of(ipam))
         # With Kubernetes network policy, an attach need not wait for the packet filter's rules for
         # its bridge port. The policy controller delays the pod's start until the rules are applied,
         # and does so for many pods at once.
@@ -108,7 +104,6 @@ class ContainerService:
             other_ipams,
             HostFiles.of(options.host_root, options.proc_path),
             legacy_names=options.legacy_veth_names,
-            macs=self.macs,
             require_rules=partial(host_service.require_rules, up_to_date=awaits_ports),
             admitting=host_service.admitting,
             announce_to_peers=announce_to_peers,

@@ -72,10 +72,7 @@ class Counter(StrEnum):
     )
     DIRECTED_FRAMES = (
         "directed_frames",
-        (
-            "copies of ARP, neighbour discovery and multicast frames that were sent to "
-            "selected hosts instead of flooded"
-        ),
+        "copies of ARP requests and neighbour solicitations that were sent only to selected hosts",
     )
     CONTAINED_FRAMES = (
         "contained_frames",

@@ -49,7 +49,7 @@ class Feature(enum.StrEnum):
     THIN = "WeftThin"
     #: The peer's router accepts directed frames, which are ARP requests or multicast sent
     #: only to the peers concerned. Without it, ARP requests and neighbour solicitations for the
-    #: peer's addresses are flooded, and all multicast is flooded too.
+    #: peer's addresses are flooded.
     FLOODS = "WeftFloods"
     #: The peer reads deltas of the IPAM ring. Without it, the peer gets the whole ring.
     RING_DELTAS = "WeftRing"

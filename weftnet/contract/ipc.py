@@ -25,7 +25,6 @@ import msgspec
 
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.ip import Family
-from weftnet.contract.floods import GROUPS_MAX
 
 SCHEMA_VERSION: Final = 5
 MESSAGE_LEN_MAX: Final = 64 * 1024 * 1024
@@ -331,13 +330,15 @@ class OpenStream(msgspec.Struct, frozen=True, tag="stream"):
 class FloodSettings(msgspec.Struct, frozen=True, tag=False):
     """How a router limits floods; the fields are those of ``wn_flood_settings``."""
 
-    mac_prefix: Annotated[bytes, msgspec.Meta(min_length=3, max_length=3)]
-    multicast: bool
-    snoops: bool
     prefix: Annotated[bytes, msgspec.Meta(max_length=12)] = b""
     first: _Uint32 = 0
     last: _Uint32 = 0
     floods_per_s: _Uint32 = 0
+    #: The router of 0.6.0 requires these fields while it waits for a handover. With these values it
+    #: floods all multicast, and takes no MAC address for one that was derived from an IP address.
+    mac_prefix: bytes = b"\xff\xff\xff"
+    multicast: bool = False
+    snoops: bool = False
 
 
 class FloodUpdate(msgspec.Struct, frozen=True, tag="floods"):
@@ -483,25 +484,8 @@ class PathAddress(msgspec.Struct, frozen=True, tag="path address"):
     behind: tuple[NameBytes, ...] = ()
 
 
-class GroupListeners(msgspec.Struct, frozen=True, tag="listeners"):
-    """An event: the multicast groups that have listeners on the bridge, by their last 32 bits.
-
-    If ``groups`` is None, the host needs all multicast, and ``reason`` says why.
-    """
-
-    groups: Annotated[tuple[_Uint32, ...], msgspec.Meta(max_length=GROUPS_MAX)] | None
-    reason: str = ""
-
-
 class AddressesClaimed(msgspec.Struct, frozen=True, tag="claimed"):
-    """An event: the router has seen this node's IP addresses in use with unexpected MAC addresses.
-
-    The event covers the addresses in this node's parts of the IPAM ring. The expected MAC address
-    is the one that is derived from the IP address (see docs/protocol/floods.md#mac-addresses). The
-    addresses are IPv4, as integers.
-    """
-
-    ring_addresses: tuple[_Uint32, ...] = msgspec.field(name="numbers")
+    """An event that the router of 0.6.0 sends while it waits for a handover. Control ignores it."""
 
 
 class Leaving(msgspec.Struct, frozen=True, tag="leaving"):
@@ -690,7 +674,6 @@ ToControl = (
     | RemoteAddress
     | PathWanted
     | PathAddress
-    | GroupListeners
     | AddressesClaimed
     | Leaving
     | BridgeRepaired

@@ -142,6 +142,6 @@ class Control(abc.ABC):
             containers=views.containers,
             docker=views.docker,
             names=views.names,
-            floods=views.floods,
+            limits_floods=views.limits_floods,
             policy=views.policy,
         )

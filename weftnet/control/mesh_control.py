@@ -51,7 +51,6 @@ from weftnet.contract.ipc import OpenPath, PathRefused, RouterReport, Snapshot
 from weftnet.contract.networks import NETWORKS_COPY
 from weftnet.control.control import Control, ControlPart
 from weftnet.control.floods import FloodService
-from weftnet.control.mac_history import HistoryKeeper
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.membership.opening import MemberSource, open_members, open_mesh
 from weftnet.control.membership.shared_options import SharedOptions
@@ -150,7 +149,6 @@ class MeshControl(Control):
         docker = self._make_docker()
         self._names = self._add_names(docker, keeper)
         self._floods = self._add_floods()
-        self._mac_history = self._make_mac_history()
         peer_queries = self._add_peer_queries()
         self._add_task(Stage.RUNTIMES, ControlPart(self._serve_cni, awaited=True))
         if docker is not None:
@@ -329,7 +327,6 @@ class MeshControl(Control):
     def _add_containers(self, found: Recovered) -> ContainerService:
         containers = ContainerService(
             self.options,
-            self.mesh.node.options.name,
             found,
             self._store,
             self.ipam,
@@ -382,17 +379,9 @@ class MeshControl(Control):
         return names
 
     def _add_floods(self) -> FloodService:
-        mesh, ipam, containers = self.mesh, self.ipam, self.containers
-        floods = FloodService(self.options, self.plan, mesh, self.link, ipam, self.host, containers)
-        self._router_ready.connect(floods.joined.router_started)
+        floods = FloodService(self.options, self.plan, self.mesh, self.link, self.ipam, self.host)
         self._add_task(Stage.HOST, ControlPart(floods.run))
-        self._add_task(Stage.WATCHERS, ControlPart(floods.joined.run))
         return floods
-
-    def _make_mac_history(self) -> HistoryKeeper | None:
-        if self.ipam is None:
-            return None
-        return HistoryKeeper(self.containers, self.ipam, self.mesh.node, self._store)
 
     def _add_peer_queries(self) -> PeerQueries:
         queries = PeerQueries(self.mesh.node, self.link)
@@ -450,8 +439,6 @@ class MeshControl(Control):
 
     def stopped(self) -> None:
         """Store that the shutdown was clean."""
-        if self._mac_history is not None:
-            self._mac_history.save()
         self.mesh.stopped()
 
     def summary(self) -> str:

@@ -91,7 +91,7 @@ class Subsystems:
             containers=self.containers.view(),
             docker=None if self.docker is None else self.docker.view(),
             names=None if self.names is None else self.names.view(),
-            floods=self.floods.view(),
+            limits_floods=self.floods.is_active,
         )
 
     def membership(self) -> MembershipView:

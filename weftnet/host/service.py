@@ -380,10 +380,6 @@ class HostService:
             self._routers = routers
             self._rules.request()
 
-    def other_ports(self) -> list[str]:
-        """List the ports of the bridge that other programs have made."""
-        return [port.name for port in self._other_ports]
-
     def has_lan(self) -> bool:
         """Return whether a port of the bridge leads to another bridge, or to other hosts."""
         return any(port.role is not Role.GUEST for port in self._other_ports)

@@ -80,10 +80,6 @@ class RangeSet:
             copy.add(*run)
         return copy
 
-    def clear(self) -> None:
-        """Remove all addresses."""
-        self._bounds = array("I")
-
     def first_in(self, where: Range) -> int | None:
         """Return the lowest address inside ``where``; None if there is none."""
         bounds = self._bounds

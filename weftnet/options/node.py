@@ -498,18 +498,11 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
     flood_limit: int = _data_path(
         "--flood-limit",
         32,
-        "In a network of more than N peers, send ARP requests, neighbour solicitations and "
-        "multicast only to the hosts that need them. With 0, always flood them to all hosts.",
+        "In a network of more than N peers, send ARP requests and neighbour solicitations "
+        "only to the hosts that need them. With 0, always flood them to all hosts.",
         metavar="N",
         min=0,
         pod="FLOOD_LIMIT",
-    )
-    no_multicast_snooping: bool = _data_path(
-        "--no-multicast-snooping",
-        False,
-        "Flood this node's multicast to all hosts, and receive every group, even in a network "
-        "larger than --flood-limit.",
-        pod="NO_MULTICAST_SNOOPING",
     )
     no_masq_local: bool = _host(
         "--no-masq-local",

@@ -85,9 +85,6 @@ typedef struct wn_vnet {
 #define WN_GSO_UDP_L4 5
 #define WN_GSO_ECN 0x80
 
-/* Whether the source MAC address of a captured frame was in the FDB, is new, or has moved here from another peer. */
-enum { WN_ORIGIN_KNOWN, WN_ORIGIN_NEW, WN_ORIGIN_MOVED };
-
 typedef struct wn_frame {
     uint8_t *data;
     uint32_t len;
@@ -106,7 +103,7 @@ typedef struct wn_frame {
     uint8_t headroom;     /* 1: `data` is preceded by WN_HEADROOM writable bytes */
     uint8_t here;         /* received frames: the destination is known to be on our bridge */
     uint8_t fragment;     /* deliver the frame in IP fragments, since it exceeds the bridge's MTU */
-    uint8_t origin;       /* captured frames: WN_ORIGIN_ */
+    bool has_new_source;  /* captured frames: the source MAC address is new, or has moved here from another peer */
     uint8_t n_targets;    /* captured broadcast or multicast: the number of its only receivers; see wn_targets_of */
     uint8_t buffer;       /* 1 + the index of the lent buffer that holds the data (wn_batch.buffers); 0: none */
     wn_vnet vnet;

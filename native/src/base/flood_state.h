@@ -8,7 +8,6 @@
 #define WN_SENDER_SLOTS 256u
 #define WN_SIGHTING_SLOTS 4096u
 #define WN_RARP_BITS 262144u
-#define WN_CONTESTED_SLOTS 4096u
 
 typedef struct wn_receiver {
     uint8_t kind;
@@ -27,12 +26,6 @@ typedef struct wn_sighting {
     wn_addr addr;
     uint16_t peer;
 } wn_sighting;
-
-typedef struct wn_member {
-    wn_membership of;
-    uint32_t reported_s;
-    bool in_use;
-} wn_member;
 
 /* The table of recently flooded frames, by which duplicates are detected; see floods/duplicates.c. */
 #define WN_DUPLICATE_BUCKETS 4096u
@@ -68,24 +61,12 @@ typedef struct wn_floods {
     wn_flood_settings settings;
     wn_receiver *receivers;
     size_t n_receivers;
-    bool all_known;                      /* the receivers of every other peer are known; see wn_receivers_check */
-    uint8_t epochs[WN_PEERS_MAX];        /* incremented when a peer's connection or path changes */
-    bool took_directed[WN_PEERS_MAX];    /* the peer has had a WN_RECEIVER_PEER entry */
-    uint16_t unlisted[WN_RECEIVERS_MAX]; /* peers that have lost that entry, as while their control restarts */
-    uint32_t n_unlisted;
+    uint8_t epochs[WN_PEERS_MAX]; /* incremented when a peer's connection or path changes */
 
     /* Protected by fdb_lock: */
-    int fd;
-    bool notified; /* `fd` has been written since the last wn_snoop_read */
     uint32_t retry_until_s[WN_REQUEST_SLOTS];
     wn_budget budget, sender_budgets[WN_SENDER_SLOTS];
     wn_sighting sightings[WN_SIGHTING_SLOTS];
-    uint32_t claims[WN_CLAIMS_MAX], n_claims;
-    /* Indexed by a hash of one of our containers' link-local addresses: another host has probed or used it. */
-    bool contested[WN_CONTESTED_SLOTS];
-    wn_member members[WN_MEMBERSHIPS_MAX];
-    uint32_t refused_s; /* the last time that the table had no room for a membership; 0: no overflow */
-    uint32_t router_until_s, remote_router_until_s;
     uint32_t rarp_minute;
     uint8_t rarp_sent[WN_RARP_BITS / 8];
     uint64_t simulated_ms; /* see wn_floods_set_clock */

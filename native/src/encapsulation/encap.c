@@ -317,18 +317,16 @@ static int send_or_defer(unit *u, uint16_t peer)
     return UNIT_SENT;
 }
 
-/* Send a group frame to each of its targets. Only multicast data may cause a direct path to be opened. */
+/* Send a request to each of its targets. A request alone is no reason to open a direct path. */
 static int send_to_targets(unit *u)
 {
     const uint16_t *targets = wn_targets_of(u->batch, u->frame);
-    const uint8_t proto = u->view->l4_proto;
-    const bool wants_path = u->view->ip_version && proto != IPPROTO_IGMP && proto != IPPROTO_ICMPV6;
     for (; u->batch->encap_hop < u->frame->n_targets; u->batch->encap_hop++) {
         const uint16_t peer = targets[u->batch->encap_hop];
         if (peer >= u->tables->n_peers || !u->tables->peers[peer].known)
             continue; /* the peer has left since wn_lookup */
         u->dst = u->tables->peers[peer].name;
-        u->forwarder = wants_path ? wn_first_hop(u->dp, peer, u->frame->len, u->now_s) : u->tables->peers[peer].via;
+        u->forwarder = u->tables->peers[peer].via;
         if (send_or_defer(u, peer) == UNIT_NO_ROOM)
             return UNIT_NO_ROOM;
     }

@@ -39,7 +39,7 @@ static void decide(wn_datapath *dp, const wn_tables *tables, wn_frame *frame, ui
         return;
     }
     if (learned == WN_LEARN_NEW) {
-        frame->origin = WN_ORIGIN_NEW;
+        frame->has_new_source = true;
         wn_count(dp, WN_C_FDB_LEARNED, 1);
     } else if (learned == WN_LEARN_FULL) {
         wn_count(dp, WN_C_FDB_FULL, 1);

@@ -67,7 +67,7 @@ static void resolve(resolver *r, wn_frame *frame)
         wn_suppress_duplicate(r->dp, frame, r->now_ms);
     if (frame->data[0] & 1) {
         wn_moves_received(&r->dp->moves, frame, r->now_s);
-        wn_group_arrived(r->dp, frame, r->now_s);
+        wn_group_arrived(r->dp, frame);
     }
 }
 

@@ -12,37 +12,25 @@
 #define RARP_LEN 60u
 #define RARP_ROOM 64u
 
-static void withhold(wn_datapath *dp, wn_frame *frame, uint16_t counter)
-{
-    frame->deliver = 0;
-    wn_count(dp, counter, 1);
-}
-
 void wn_restore(wn_datapath *dp, wn_frame *frame)
 {
     wn_view view;
     wn_frame_parse(frame->data, frame->len, &view);
-    if (view.ethertype == WN_TYPE_RARP)
+    if (view.ethertype == WN_TYPE_RARP) {
         frame->deliver = 0; /* A reverse ARP frame only serves to update the FDB. */
-    else if (!wn_group_mac(frame->data, &view, frame->data))
-        withhold(dp, frame, WN_C_DROP_BAD_DIRECTED);
+    } else if (!wn_group_mac(frame->data, &view, frame->data)) {
+        frame->deliver = 0;
+        wn_count(dp, WN_C_DROP_BAD_DIRECTED, 1);
+    }
 }
 
-void wn_group_arrived(wn_datapath *dp, wn_frame *frame, uint32_t now_s)
+void wn_group_arrived(wn_datapath *dp, const wn_frame *frame)
 {
-    wn_floods *floods = &dp->floods;
+    if (!dp->floods.settings.enabled)
+        return;
     wn_group_frame seen;
     wn_classify(frame->data, frame->len, &seen);
-    if (seen.kind == WN_GROUP_ROUTER)
-        floods->remote_router_until_s = now_s + WN_ROUTER_S;
-    if (!floods->settings.enabled || !seen.directable)
-        return;
     wn_sighting_note(dp, frame, &seen.sender);
-    wn_contest_note(floods, &seen);
-    /* Keep this report off our bridge. Listeners that saw it would suppress their own reports, and we would not learn
-     * of them (RFC 4541 2.1.1). */
-    if (seen.kind == WN_GROUP_OLD_REPORT && floods->settings.snoops && now_s >= floods->router_until_s)
-        withhold(dp, frame, WN_C_CONTAINED_FRAMES);
 }
 
 /* Return true at most once a minute for each pair of a destination MAC address and a connection to the source peer.

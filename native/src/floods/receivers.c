@@ -1,9 +1,9 @@
-/* receivers.c - keeps the table that says which peers need which group frames. floods.h explains the terms.
+/* receivers.c - keeps the table that says which peers need which requests. floods.h explains the terms.
  *
- * The table holds the ring, the addresses that peers have listed, and the multicast groups that they listen to;
- * weft_floods.h describes its entries. It is one sorted array, so each lookup is a binary search. An update merges the
- * changes into a copy of the array, while forwarding continues with the original. This takes one pass and no sorting.
- * Entries refer to peers by name instead of by index, so the table stays valid when peers come and go.
+ * The table holds the ring and the addresses that peers have listed; weft_floods.h describes its entries. It is one
+ * sorted array, so each lookup is a binary search. An update merges the changes into a copy of the array, while
+ * forwarding continues with the original. This takes one pass and no sorting. Entries refer to peers by name instead of
+ * by index, so the table stays valid when peers come and go.
  */
 #include <stdlib.h>
 
@@ -52,7 +52,6 @@ int wn_receivers_update(wn_datapath *dp, int replace, const uint8_t *removed, si
     wn_wrlock(&dp->lock);
     dp->floods.receivers = merged;
     dp->floods.n_receivers = n;
-    wn_receivers_check(dp);
     wn_wrunlock(&dp->lock);
     free(old);
     return WN_OK;
@@ -62,7 +61,6 @@ void wn_floods_set(wn_datapath *dp, const wn_flood_settings *settings)
 {
     wn_wrlock(&dp->lock);
     dp->floods.settings = *settings;
-    wn_receivers_check(dp);
     wn_wrunlock(&dp->lock);
 }
 
@@ -78,31 +76,6 @@ static size_t lower_bound(const wn_floods *floods, const wn_receiver *probe)
             high = middle;
     }
     return low;
-}
-
-void wn_receivers_check(wn_datapath *dp)
-{
-    wn_floods *floods = &dp->floods;
-    const wn_tables *tables = dp->tables;
-    bool listed[WN_PEERS_MAX] = {false};
-    for (size_t i = 0; tables && i < floods->n_receivers && floods->receivers[i].kind <= WN_RECEIVER_PEER; i++) {
-        const uint16_t peer = wn_tables_find(tables, floods->receivers[i].name);
-        if (peer != WN_PEER_NONE)
-            listed[peer] = floods->took_directed[peer] = true;
-    }
-    floods->all_known = true;
-    floods->n_unlisted = 0;
-    for (uint16_t peer = 0; tables && peer < tables->n_peers; peer++) {
-        if (listed[peer] || !tables->peers[peer].known || peer == tables->ourself)
-            continue;
-        /* If a peer has lost its WN_RECEIVER_PEER entry, as while its control restarts, assume that it listens to all
-         * groups. If it comes back without support for directed frames, our control turns `snoops` off, which ends
-         * this assumption. */
-        if (floods->took_directed[peer] && floods->settings.snoops && floods->n_unlisted < WN_RECEIVERS_MAX)
-            floods->unlisted[floods->n_unlisted++] = peer;
-        else
-            floods->all_known = false;
-    }
 }
 
 void wn_targets_add(const wn_datapath *dp, wn_targets *targets, uint16_t peer)
@@ -123,8 +96,6 @@ bool wn_receivers_add(const wn_datapath *dp, wn_targets *targets, uint8_t kind, 
     const wn_floods *floods = &dp->floods;
     const wn_receiver probe = {.kind = kind, .key = key ? *key : (wn_addr){{0}}};
     bool found = false;
-    for (uint32_t i = 0; kind == WN_RECEIVER_ALL && i < floods->n_unlisted; i++)
-        wn_targets_add(dp, targets, floods->unlisted[i]);
     for (size_t i = lower_bound(floods, &probe); i < floods->n_receivers && !targets->too_many; i++) {
         const wn_receiver *entry = &floods->receivers[i];
         if (entry->kind != kind || !wn_addr_equal(&entry->key, &probe.key))

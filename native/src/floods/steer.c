@@ -88,49 +88,18 @@ static void steer_request(wn_datapath *dp, wn_frame *frame, wn_addr addr, wn_tar
         keep_here(frame, WN_C_DROP_FLOOD_LIMIT);
 }
 
-/* Add the peers that listen to all groups to the targets, and those that listen to `group` unless it is NULL. Return
- * false if the groups of some peer are unknown, or if there are too many targets. */
-static bool find_listeners(const wn_datapath *dp, const wn_addr *group, wn_targets *targets)
-{
-    if (!dp->floods.all_known)
-        return false;
-    wn_receivers_add(dp, targets, WN_RECEIVER_ALL, NULL);
-    if (group) {
-        wn_addr key = {{0}};
-        memcpy(key.bytes + 12, group->bytes + 12, 4);
-        wn_receivers_add(dp, targets, WN_RECEIVER_GROUP, &key);
-    }
-    return !targets->too_many;
-}
-
 void wn_steer(wn_datapath *dp, wn_batch *batch, wn_frame *frame, uint32_t now_s)
 {
-    const wn_flood_settings *settings = &dp->floods.settings;
     if (wn_is_directed(frame->data)) { /* Control sends such frames only to keep their source MAC in our FDB. */
         keep_here(frame, WN_C_CONTAINED_FRAMES);
         return;
     }
+    if (!dp->floods.settings.enabled)
+        return;
     wn_group_frame seen;
     wn_classify(frame->data, frame->len, &seen);
-    const bool changed = wn_snoop(dp, frame, &seen, now_s);
-    if (!settings->enabled || !seen.directable)
-        return;
     wn_sighting_note(dp, frame, &seen.sender);
-    const bool derived = memcmp(frame->data + WN_MAC_LEN, settings->mac_prefix, sizeof settings->mac_prefix) == 0;
-    /* Flood the first frame of a moved or new MAC address, since other routers may have that address at another host.
-     * This does not apply to a new derived address, which no other host uses. Nor does it apply to a report: after a
-     * restart, our own queries cause reports from addresses that are new only to this router. */
-    if (frame->origin == WN_ORIGIN_MOVED || (frame->origin == WN_ORIGIN_NEW && !derived && !seen.report))
-        return;
-    wn_targets targets = {.peers = wn_targets_of(batch, frame)};
-    if (seen.kind == WN_GROUP_REQUEST) {
-        steer_request(dp, frame, seen.target, &targets, now_s);
-    } else if (seen.kind == WN_GROUP_OWN_LINK && derived && !wn_is_contested(&dp->floods, &seen.target)) {
-        keep_here(frame, WN_C_CONTAINED_FRAMES);
-    } else if (settings->multicast && (seen.kind == WN_GROUP_DATA || seen.report)) {
-        if (find_listeners(dp, seen.report ? NULL : &seen.target, &targets))
-            set_targets(frame, &targets, true);
-        else if (seen.report && !changed && now_s >= dp->floods.remote_router_until_s)
-            keep_here(frame, WN_C_CONTAINED_FRAMES); /* The report changes nothing, and no remote querier needs it. */
-    }
+    /* Flood the first frame of a moved or new MAC address, since other routers may have it at another host. */
+    if (seen.is_request && !frame->has_new_source)
+        steer_request(dp, frame, seen.target, &(wn_targets){.peers = wn_targets_of(batch, frame)}, now_s);
 }

@@ -82,7 +82,7 @@ void wn_moves_confirm(wn_datapath *dp, wn_batch *batch, uint32_t taken_s, uint32
         if (wn_fdb_learn_remote(dp->fdb, frame->data + WN_MAC_LEN, dp->tables->ourself, now_s) == WN_LEARN_MOVED)
             wn_count(dp, WN_C_FDB_MOVED, 1);
         batch->frames[confirmed] = *frame;
-        batch->frames[confirmed++].origin = WN_ORIGIN_MOVED;
+        batch->frames[confirmed++].has_new_source = true;
     }
     pthread_mutex_unlock(&dp->fdb_lock);
     wn_rdunlock(&dp->lock);

@@ -49,6 +49,17 @@ def test_changes(tmp_path: Path, typed: str, stored: str, changes: list[str]) ->
     assert [line for line in lines if line.startswith(("added", "removed"))] == changes
 
 
+@pytest.mark.parametrize("word", ["--no-multicast-snooping", "--no-multicast-snooping=true"])
+def test_an_upgrade_removes_the_option_for_snooping(tmp_path: Path, word: str) -> None:
+    path = tmp_path / "weft.env"
+    path.write_text(before := f'# ours\nWEFT_ARGS="--mtu 1400 {word} h2"\n')
+    upgrade = Launch(Stored(path), {}, keeps=True)
+    upgrade.save()
+    assert path.read_text() == '# ours\nWEFT_ARGS="--mtu 1400 h2"\n'
+    upgrade.restore()
+    assert path.read_text() == before
+
+
 def test_a_standby_that_resumes_keeps_the_options_but_not_the_peers(tmp_path: Path) -> None:
     words = set(launch(tmp_path, STORED, "--resume --standby")[0].split())
     assert words == {"--password-file=/pw", "--mtu=1400", "--resume", "--standby"}

@@ -15,49 +15,32 @@ static void put_entry(uint8_t *out, uint8_t kind, uint32_t key, int peer)
     memcpy(out + 17, NAMES[peer], 6);
 }
 
-/* Make a node that limits floods. B listens to 239.1.2.3, and C to all groups. A owns 10.32.0.0/24, and D owns the rest
- * of the ring. */
+/* Make a node that limits floods. C has a LAN. A owns 10.32.0.0/24, and D owns the rest of the ring. */
 static wn_datapath *new_limiting_node(void)
 {
     wn_datapath *dp = new_node();
-    uint8_t entries[7][WN_RECEIVER_LEN];
+    uint8_t entries[6][WN_RECEIVER_LEN];
     for (int peer = PEER_B; peer < PEERS; peer++)
         put_entry(entries[peer - 1], WN_RECEIVER_PEER, 0, peer);
-    put_entry(entries[3], WN_RECEIVER_ALL, 0, PEER_C);
-    put_entry(entries[4], WN_RECEIVER_GROUP, 0xef010203, PEER_B);
-    put_entry(entries[5], WN_RECEIVER_TOKEN, 0x0a200000, PEER_A);
-    put_entry(entries[6], WN_RECEIVER_TOKEN, 0x0a200100, PEER_D);
+    put_entry(entries[3], WN_RECEIVER_LAN, 0, PEER_C);
+    put_entry(entries[4], WN_RECEIVER_TOKEN, 0x0a200000, PEER_A);
+    put_entry(entries[5], WN_RECEIVER_TOKEN, 0x0a200100, PEER_D);
     CHECK(wn_receivers_update(dp, 1, entries[0], 0, (const uint8_t *)entries, sizeof entries) == WN_OK);
     wn_floods_set(dp, &(wn_flood_settings){.enabled = 1,
-                                           .multicast = 1,
                                            .has_prefix = 1,
                                            .prefix = {0xfd, 0, 0, 0x32},
-                                           .mac_prefix = {0x02, 0x42, 0},
                                            .first = 0x0a200000,
                                            .last = 0x0a2fffff,
                                            .floods_per_s = 1});
     return dp;
 }
 
-static void count_group(void *count, uint32_t group, bool listens)
-{
-    (void)group;
-    (void)listens;
-    ++*(size_t *)count;
-}
-
 static void check_parsers(const uint8_t *data, size_t len)
 {
     uint8_t *frame = exact_copy(data, len);
     wn_group_frame seen;
-    size_t groups = 0;
     wn_classify(frame, (uint32_t)len, &seen);
-    if (seen.report) {
-        CHECK(seen.report > frame && seen.report + seen.report_len <= frame + len);
-        wn_report_groups(&seen, count_group, &groups);
-        CHECK(groups * 8 <= seen.report_len);
-    }
-    CHECK(!seen.directable || (frame[0] & 1 && get16(frame + 12) != 0x8100));
+    CHECK(!seen.is_request || (frame[0] & 1 && get16(frame + 12) != 0x8100));
     free(frame);
 }
 
@@ -102,7 +85,6 @@ int LLVMFuzzerTestOneInput(const uint8_t *data, size_t size)
         }
         receive(other, batch, frame, len, &info);
     }
-    wn_snoop_sweep(dp, NOW_S + 1, NOW_S + 4);
     wn_datapath_free(dp);
     wn_datapath_free(other);
     return 0;

@@ -205,7 +205,7 @@ async def test_isolation_comes_and_goes() -> None:
     await firewall.apply(replace(firewall.rules, ports=PORTS))
     assert rule_comments("bridge", "weave") == [
         *before,
-        "IGMP queries of the router",
+        "IGMP queries of switches",
         "IPv4 multicast of other subnets, forward",
         "IPv4 multicast of other subnets, output",
     ]

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import struct
-from collections.abc import Iterable
 from ipaddress import IPv6Address, ip_address
 from typing import Any
 
 from scapy.layers.inet import IP, UDP
-from scapy.layers.inet6 import ICMPv6ND_NA, ICMPv6ND_NS, IPv6, IPv6ExtHdrHopByHop
+from scapy.layers.inet6 import ICMPv6ND_NA, ICMPv6ND_NS, IPv6
 from scapy.layers.l2 import ARP, Ether
 
 from tests.native.world import (
@@ -24,39 +22,36 @@ from weftnet.contract.floods import DIRECTED_MAC, Receives
 from weftnet.native.floods import FloodTable
 
 PEERS = 6
-#: The first half of ``mac_of(n)`` for small n, which so count as derived.
-MAC_PREFIX = mac_of(0)[:3]
 #: Peer n owns 10.32.n.0/24; the last one also the rest of the range, which wraps.
 RANGE = "10.31.0.0", "10.47.255.255"
 PREFIX = "fd00:32::"
 OURS = "10.32.0.1"
-#: The MAC address that is derived from OURS.
-OUR_MAC = MAC_PREFIX + bytes((32, 0, 1))
+OUR_MAC = mac_of(0)[:3] + bytes((32, 0, 1))
 FLOODED = "flooded"
 
 
 def entry(kind: Receives, peer: int, address: str = "0.0.0.0") -> bytes:
     """Return an entry of the table of receivers."""
-    key = int(ip_address(address))
-    return kind.entry(name_of(peer), key & 0xFFFFFFFF if kind is Receives.GROUP else key)
+    return kind.entry(name_of(peer), int(ip_address(address)))
 
 
 class LimitedFloodHarness(DatapathHarness):
-    """A world whose peers all take directed frames."""
+    """A world whose peers all take directed frames, and whose router knows OUR_MAC."""
 
     def __init__(self, peers: int = PEERS, **world: Any) -> None:
         super().__init__(peers, **world)
         self.table = FloodTable(self.datapath)
         self.configure()
+        self.datapath.fill_fdb([(OUR_MAC, self.us)], self.now_s)
         self.add(*(entry(Receives.PEER, peer) for peer in range(1, peers)))
         self.add(*(entry(Receives.TOKEN, peer, f"10.32.{peer}.0") for peer in range(peers)))
 
     def configure(self, **changed: Any) -> None:
         """Set the usual settings, with changes."""
         first, last = (int(ip_address(each)) for each in RANGE)
-        usual = {"enabled": True, "multicast": True, "snoops": True, "first": first, "last": last}
+        usual = {"first": first, "last": last}
         prefix = IPv6Address(PREFIX).packed[:12]
-        self.table.configure(prefix=prefix, mac_prefix=MAC_PREFIX, **(usual | changed))
+        self.table.configure(prefix=prefix, **(usual | changed))
 
     def add(self, *entries: bytes) -> None:
         """Add entries to the table."""
@@ -128,31 +123,3 @@ def advertisement(target: str, mac: bytes = OUR_MAC) -> bytes:
 def request(target: str, mac: bytes = OUR_MAC) -> bytes:
     """Return a request for an address of either family."""
     return solicitation(target, mac=mac) if ":" in target else arp(target, mac=mac)
-
-
-def _membership(to: str, body: bytes, mac: bytes) -> bytes:
-    if ":" in to:
-        return to_group(to, IPv6ExtHdrHopByHop(nh=58) / body, "fe80::1", mac)
-    return to_group(to, body, mac=mac, proto=2)
-
-
-def report(records: Iterable[tuple[int, str, int]], mac: bytes = OUR_MAC) -> bytes:
-    """Return an IGMPv3 or MLDv2 report; a record has a type, a group, and so many sources."""
-    packed = [(kind, ip_address(group).packed, sources) for kind, group, sources in records]
-    is_ipv6 = len(packed[0][1]) == 16
-    body = struct.pack("!B5xH", 143 if is_ipv6 else 0x22, len(packed))
-    for kind, group, sources in packed:
-        body += struct.pack("!BxH", kind, sources) + group + b"\xef" * len(group) * sources
-    return _membership("ff02::16" if is_ipv6 else "224.0.0.22", body, mac)
-
-
-def old_report(group: str, *, leaves: bool = False, mac: bytes = OUR_MAC) -> bytes:
-    """Return a report or a leave of IGMPv2 or MLDv1."""
-    packed = ip_address(group).packed
-    if len(packed) == 4:
-        return _membership(
-            "224.0.0.2" if leaves else group, struct.pack("!B3x", 0x16 + leaves) + packed, mac
-        )
-    return _membership(
-        "ff02::2" if leaves else group, struct.pack("!B7x", 131 + leaves) + packed, mac
-    )

@@ -69,6 +69,7 @@ def test_a_repeated_request_is_flooded(form: Form) -> None:
             world.now_s += pause_s
             found.append(world.receivers(request(form(target))))
         assert found == [first, FLOODED, FLOODED, first]
+    world.learn(0, 2)
     assert world.receivers(request(form("10.32.0.7"), mac_of(2))) == []
 
 
@@ -99,6 +100,7 @@ def test_what_is_in_doubt_is_flooded() -> None:
         "an owner that is gone": arp("10.40.0.1"),
         "a probe": arp("10.32.2.1", sender="0.0.0.0"),
         "duplicate address detection": solicitation(mapped("10.32.2.1"), "::"),
+        "the probe of a link-local address": solicitation("fe80::42:ff:fe20:1", "::"),
         "gratuitous ARP": arp(OURS),
         "a reply": arp("10.32.2.1", op=2),
         "an advertisement": advertisement(mapped(OURS)),
@@ -132,29 +134,10 @@ def test_the_request_that_moves_a_mac_here_is_flooded() -> None:
     assert [each.flood for each in frame_infos(batch)] == [True]
 
 
-def test_only_a_derived_mac_keeps_its_link_local_probes_here() -> None:
-    world = LimitedFloodHarness()
-    world.datapath.fill_fdb([(STRANGER, 0)], world.now_s)
-    ours, theirs = "fe80::42:ff:fe20:1", "fe80::800:ff:fe00:7"
-    assert world.receivers(solicitation(ours, "::")) == []
-    assert world.receivers(advertisement(ours)) == []
-    assert world.receivers(solicitation(theirs, "::")) == FLOODED
-    assert world.receivers(solicitation(theirs, "::", STRANGER)) == FLOODED
-
-
-def test_a_link_local_address_that_another_host_probes_is_defended_and_probed() -> None:
-    world, ours = LimitedFloodHarness(), "fe80::42:ff:fe20:1"
-    world.arrive(2, solicitation(ours, "fe80::7", STRANGER))
-    world.arrive(2, solicitation("fe80::42:ff:fe20:2", "::", STRANGER))
-    assert world.receivers(advertisement(ours)) == []
-    world.arrive(2, solicitation(ours, "::", STRANGER))
-    assert world.receivers(advertisement(ours)) == FLOODED
-    assert world.receivers(solicitation(ours, "::")) == FLOODED
-
-
 def test_floods_are_limited_and_one_sender_gets_half() -> None:
     world = LimitedFloodHarness()
     world.configure(floods_per_s=2)
+    world.datapath.fill_fdb([(mac_of(n), 0) for n in (1, 2, 3)], world.now_s)
 
     def floods(mac: bytes) -> int:
         return [world.receivers(arp(f"10.9.0.{n}", mac=mac)) for n in range(50)].count(FLOODED)
@@ -185,21 +168,6 @@ def test_an_address_is_also_sought_where_it_was_announced(family: int) -> None:
     assert found == [[2, 4], [1, 2], [2]]
 
 
-def test_our_addresses_at_other_macs_are_claimed_once() -> None:
-    world = LimitedFloodHarness()
-    world.capture(arp(OURS), arp("10.32.2.9", "10.32.2.9", STRANGER))
-    assert world.table.take_claims() == ()
-    for _ in range(2):
-        world.capture(arp(OURS, mac=STRANGER), arp("10.32.2.1", mac=STRANGER))
-        world.arrive(3, advertisement(mapped("10.32.0.5"), mac_of(3)))
-    assert list(map(IPv4Address, world.table.take_claims())) == [
-        IPv4Address(OURS),
-        IPv4Address("10.32.0.5"),
-    ]
-    world.capture(arp(OURS), arp(OURS, mac=STRANGER))
-    assert len(world.table.take_claims()) == 1
-
-
 @both_families
 def test_a_directed_frame_is_restored_and_not_flooded_on(form: Form) -> None:
     world, frame = LimitedFloodHarness(broadcast={1: [2]}), request(form("10.32.0.9"), mac_of(1))
@@ -220,8 +188,8 @@ def test_a_directed_frame_takes_the_relay_and_is_relayed_as_it_is() -> None:
 
 def test_the_reserved_destination_is_for_routers_only() -> None:
     world = LimitedFloodHarness()
-    assert world.capture(directed(arp("10.32.2.1"))).sent == []
-    assert world.fdb() == {OUR_MAC: 0}
+    assert world.capture(directed(arp("10.32.2.1", mac=STRANGER))).sent == []
+    assert world.fdb()[STRANGER] == 0
     assert world.arrive(1, frame_of(1, DIRECTED_MAC)).frames == []
     assert world.drops() == {"drop_bad_directed": 1}
 
@@ -259,4 +227,4 @@ def test_a_sender_learns_where_its_destination_is_once_a_minute_and_connection()
 
     sender = LimitedFloodHarness(broadcast={1: [2]})
     outcome = sender.arrive(1, answer)
-    assert (outcome.frames, outcome.sent, sender.fdb()) == ([], [], {mac_of(7): 1})
+    assert (outcome.frames, outcome.sent, sender.fdb()) == ([], [], {OUR_MAC: 0, mac_of(7): 1})

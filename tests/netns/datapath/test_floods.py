@@ -1,4 +1,4 @@
-"""Tests that above --flood-limit a host gets only the frames it needs, and all else still works.
+"""Tests that above --flood-limit a host gets only its own ARP requests, and all else works.
 
 The tests share six nodes. The last node has no container, and records which frames reach it.
 
@@ -10,17 +10,26 @@ from __future__ import annotations
 import itertools
 import socket
 import struct
+import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, closing, contextmanager, suppress
+from functools import partial
 from ipaddress import ip_address
+from pathlib import Path
 
 import pytest
 
+from tests.lab.numbered import BROADCAST, GROUP, NumberedTraffic, join_group
+from tests.native.floods.network import arp, to_group
 from tests.netns.addresses import STOP_PROBING
 from tests.netns.support import counters, http_get, netns
+from tests.releases import PREVIOUS, built
 from tests.waiting import until
 from tests.weave_net import WEAVE_NET
 from weftnet.base.names import Mac
+from weftnet.capture.tap import open_device
+from weftnet.containers import mac_announcer
+from weftnet.contract.floods import DIRECTED_MAC
 from weftnet.lab import plan
 from weftnet.lab.frames import describe
 from weftnet.lab.guest import Guest
@@ -28,7 +37,6 @@ from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.linux.devices import PORT
 from weftnet.linux.gratuitous_arp import announcement
-from weftnet.router.floods import igmp_query
 
 pytestmark = netns()
 
@@ -42,7 +50,7 @@ OPTIONS = (
 )
 UDP_PORT = 5001
 MARKER_TYPE = b"\x88\xb6"
-QUERIER = igmp_query()[6:12]
+both_families = pytest.mark.parametrize("group", ["239.1.2.3", "ff05::1:3"])
 _numbers = itertools.count(1)
 
 
@@ -75,25 +83,16 @@ class FloodLab:
             yield found
             await until(has_marker, "a broadcast reaches the bystander")
             frames = (each.data for each in capture.packets() if not each.outgoing)
-            found += [
-                describe(one)
-                for one in frames
-                if one[6:12] != QUERIER and one[12:14] != MARKER_TYPE
-            ]
+            found += [describe(one) for one in frames if one[12:14] != MARKER_TYPE]
 
-    async def wait_for_listeners(self, sender: Guest) -> None:
-        """Wait until every host has said that it does not listen to some group."""
+    async def until_limited(self) -> None:
+        """Wait until every node limits its floods."""
+        for host in self.hosts:
+            await until(partial(is_limiting, host), f"{host.name} limits its floods", poll_s=0.3)
 
-        async def stays_here() -> bool:
-            before = await counters(sender.host)
-            send(sender, "239.255.0.99")
-            async with self.watching(sender):
-                pass
-            after = await counters(sender.host)
-            grew = (after[name] > before[name] for name in ("contained_frames", "directed_frames"))
-            return tuple(grew) == (True, False)
 
-        await until(stays_here, "all hosts have learned their listeners", poll_s=0.3)
+async def is_limiting(host: Host) -> bool:
+    return "Floods: limited" in await http_get(host, "/status")
 
 
 @pytest.fixture(scope="module")
@@ -103,7 +102,7 @@ async def network(anyio_backend: object) -> AsyncIterator[FloodLab]:
         await lab.converged()
         found = FloodLab(lab)
         found.pods = [await found.start_pod(host) for host in lab.hosts[:3]]
-        await found.wait_for_listeners(found.pods[0])
+        await found.until_limited()
         yield found
 
 
@@ -171,24 +170,12 @@ async def count(host: Host, counter: str) -> int:
     return (await counters(host))[counter]
 
 
-async def settled(guest: Guest) -> None:
-    """Wait until the kernel has sent the last frames for a new interface."""
-
-    async def has_link_local() -> bool:
-        return "fe80" in (await guest.run("ip", "-6", "addr", "show", "-tentative")).stdout
-
-    await until(has_link_local, "duplicate address detection ends", poll_s=0.2)
-
-
 @pytest.mark.parametrize("index", [3, 4], ids=["seeded space", "donated space"])
-async def test_a_pod_starts_and_is_found_without_a_flood(network: FloodLab, index: int) -> None:
-    client = network.pods[0]
+async def test_a_pod_is_found_without_a_flood(network: FloodLab, index: int) -> None:
+    client, pod = network.pods[0], await network.start_pod(network.hosts[index])
     async with network.watching(client) as seen:
-        pod = await network.start_pod(network.hosts[index])
         assert await reaches(client, pod.ipv4, pod.ipv6)
-        await settled(pod)
-    assert seen == []
-    assert mac_of(pod).octets[3:] == ip_address(pod.ipv4).packed[1:]
+    assert [each for each in seen if client.ipv4 in each or client.ipv6 in each] == []
 
 
 async def test_a_fixed_address_is_found_by_its_list(network: FloodLab) -> None:
@@ -239,152 +226,153 @@ async def test_a_mac_that_moves_is_followed(network: FloodLab) -> None:
         await pod.detach()
 
 
-async def test_a_reused_address_is_announced_only_after_another_mac(network: FloodLab) -> None:
+async def test_a_reused_address_is_announced(network: FloodLab) -> None:
     client, host = await network.start_pod(network.hosts[0]), network.hosts[3]
     await client.run(*STOP_PROBING)
-    await settled(client)
     pod = await network.start_pod(host)
-    derived, words = mac_of(pod), (f"{pod.ipv4}/12",)
-    pod.ip("link set ethwe address 0a:00:00:00:00:07")
     assert await reaches(client, pod.ipv4, pod.ipv6)
-    await settled(pod)
     await pod.detach()
-
-    pod = await network.start_pod(host, *words)
+    mac = str(mac_of(await network.start_pod(host, f"{pod.ipv4}/12")))
 
     async def is_updated() -> bool:
-        return (await client.run("ip", "neigh")).stdout.count(str(derived)) >= 2
+        return (await client.run("ip", "neigh")).stdout.count(mac) >= 2
 
     await until(is_updated, "the client has the new MAC address without asking")
-    await settled(pod)
-    await pod.detach()
-    async with network.watching(client) as seen:
-        pod = await network.start_pod(host, *words)
-        assert await reaches(client, pod.ipv4, pod.ipv6)
-    assert (seen, mac_of(pod)) == ([], derived)
 
 
-async def test_a_mac_is_not_shared_with_a_container_that_gave_up_its_address(
-    network: FloodLab,
-) -> None:
-    host = network.hosts[3]
-    first = await network.start_pod(host)
-    address = f"{first.ipv4}/12"
-    await first.attach("10.9.0.3/24")
-    await first.detach(address)
-    second = await network.start_pod(host, address)
-    assert mac_of(second) != mac_of(first)
-    assert await reaches(network.pods[0], second.ipv4)
-    await settled(second)
+async def test_one_flood_finds_a_silent_container(network: FloodLab) -> None:
+    sender, silent = network.pods[1], await network.start_pod(network.hosts[2])
+    silent.sysctl({"net/ipv6/conf/ethwe/disable_ipv6": 1})
+    # The sender's router misses the announcement of this MAC address, which only its own host sees.
+    mac = Mac.parse("0a:00:00:00:00:08")
+    silent.ip(f"link set ethwe address {mac}")
+    send_frame(silent, mac_announcer.announcement(mac.octets, DIRECTED_MAC))
+    sender.ip(f"neigh replace {silent.ipv4} lladdr {mac} dev ethwe nud permanent")
 
+    async def is_known_to(host: Host) -> bool:
+        return str(mac) in str((await host.report())["Router"]["MACs"])
 
-@pytest.mark.parametrize("group", ["239.1.2.3", "ff05::1:3"])
-async def test_a_group_reaches_only_its_listeners(network: FloodLab, group: str) -> None:
-    sender, *listeners = network.pods
-    async with network.watching(sender) as seen:
-        with ExitStack() as held:
-            for listener in listeners:
-                waited_s = await delivered(sender, held.enter_context(listening(listener, group)))
-                print(f"a fresh join got traffic after {waited_s:.2f} s")
-    assert seen == []
-
-
-async def test_a_join_floods_nothing_and_one_flood_finds_a_listener(network: FloodLab) -> None:
-    sender, listener = network.pods[1], network.pods[2]
-    await settled(await network.start_pod(sender.host, "10.9.0.4/24"))  # a second subnet
-    sender.ip(f"neigh replace {listener.ipv4} lladdr {mac_of(listener)} dev ethwe nud permanent")
-    with listening(sender, "239.1.2.4") as ipv4, listening(sender, "ff05::1:4") as ipv6:
-        await sender.host.stop_weft()
-        listener.ip("neigh flush dev ethwe")
-        async with network.watching(listener) as seen:
-            await sender.host.start_weft(*OPTIONS, peers=[network.hosts[0].address])
-            await sender.host.wait_established(5)
-            await network.wait_for_listeners(listener)
-        # its two listeners may report before the joining host has all records
-        assert [one for one in seen if "224.0.0.22" not in one and "ff02::16" not in one] == []
-        for sock in (ipv4, ipv6):  # the new router knows of them only by its queries
-            await delivered(network.pods[0], sock)
-
-    silent = await network.start_pod(listener.host)
-    sender.ip(f"neigh replace {silent.ipv4} lladdr {mac_of(silent)} dev ethwe nud permanent")
-
-    async def is_located() -> bool:
-        return str(mac_of(silent)) in str((await sender.host.report())["Router"]["MACs"])
-
-    await settled(silent)
-    assert not await is_located()
+    await until(partial(is_known_to, silent.host), "its own router knows the container")
+    assert not await is_known_to(sender.host)
     with listening(silent, silent.ipv4) as sock:
         async with network.watching(sender) as seen:
             send(sender, silent.ipv4)
-            await until(is_located, "the listener's router has answered")
+            await until(partial(is_known_to, sender.host), "the listener's router has answered")
             await delivered(sender, sock)
-    assert len(seen) == 1
-
-    async with network.watching(sender) as seen:  # what is unused is known across the restart
-        await network.start_pod(sender.host)
-    assert seen == []
+    assert len([each for each in seen if sender.ipv4 in each]) == 1
 
 
-async def test_a_listener_that_drops_queries_keeps_its_groups_through_a_crash(
+async def captures(sender: Guest, receiver: Guest | Host, interface: str, group: str) -> None:
+    """Send to a group until a packet socket on an interface gets a datagram."""
+    with receiver.capture(interface) as capture:
+
+        def arrives() -> bool:
+            send(sender, group)
+            frames = (each.data for each in capture.packets())
+            return any(ip_address(group).packed in each and b"hello" in each for each in frames)
+
+        await until(arrives, f"{interface} gets the traffic of {group}")
+
+
+@both_families
+async def test_a_program_that_joins_no_group_receives(network: FloodLab, group: str) -> None:
+    await captures(network.pods[0], network.pods[1], "ethwe", group)
+
+
+@both_families
+async def test_a_listener_whose_reports_are_dropped_receives(network: FloodLab, group: str) -> None:
+    pod = await network.start_pod(network.hosts[3])
+    chain = "chain out { type filter hook output priority 0; meta l4proto != udp drop; }"
+    await pod.run("nft", f"table inet test {{ {chain}; }}")
+    with listening(pod, group) as sock:
+        await delivered(network.pods[0], sock)
+
+
+async def test_listeners_that_the_kernel_does_not_list_receive_after_a_crash(
     network: FloodLab,
 ) -> None:
-    sender, host = network.pods[0], network.hosts[3]
-    pod = await network.start_pod(host)
-    pod.sysctl(  # so that no repetition of a report reaches the next router
-        {
-            "net/ipv4/conf/ethwe/igmpv3_unsolicited_report_interval": 10,
-            "net/ipv6/conf/ethwe/mldv2_unsolicited_report_interval": 10,
-        }
-    )
-    chain = "chain in { type filter hook input priority 0; meta l4proto != udp drop; }"
-    await pod.run("nft", f"table inet test {{ {chain}; }}")
+    """A sandbox with its own network stack, and a guest on another program's port.
 
-    async def has_status(text: str) -> bool:
-        return text in await http_get(host, "/status")
-
-    with ExitStack() as held:
-        sockets = [held.enter_context(listening(pod, each)) for each in ("239.1.2.5", "ff05::1:5")]
-        with listening(pod, "239.1.2.6") as left_meanwhile:
-            await delivered(sender, left_meanwhile)
-            await host.kill_weft()
-        sockets += [held.enter_context(listening(pod, each)) for each in ("239.1.2.7", "ff05::1:7")]
-        await host.start_weft(*OPTIONS, peers=[network.hosts[0].address])
-        await until(
-            lambda: has_status("listeners here: 4"), "the host lists the groups", poll_s=0.3
-        )
-        await network.wait_for_listeners(sender)
-        for sock in sockets:
-            await delivered(sender, sock)
-
-    host.ip("tuntap add guest mode tap", "link set guest master weave up")
-    await host.stop_weft()
+    Each has reported its group once, and answers no query.
+    """
+    sender, host, group = network.pods[0], network.hosts[3], "239.1.2.5"
+    sandbox = await network.start_pod(host)
+    send_frame(sandbox, membership_report(sandbox, group))
+    await host.kill_weft()
     await host.start_weft(*OPTIONS, peers=[network.hosts[0].address])
-    await until(lambda: has_status("behind guest"), "a VM's groups count as unknown", poll_s=0.3)
-    host.ip("link del guest")
+    await network.until_limited()
+    await captures(sender, sandbox, "ethwe", group)
+
+    # A silent port that is made now is what a router sees once it has forgotten the listener's MAC.
+    with closing(host.call(partial(open_device, "guest"))):
+        host.ip("link set guest master weave up")
+        await captures(sender, host, "guest", "239.1.2.6")
 
 
-async def test_a_joined_lan_gets_every_group_and_no_query(network: FloodLab) -> None:
+def membership_report(guest: Guest, group: str) -> bytes:
+    """Return an IGMPv2 report of a container."""
+    body = b"\x16\0\0\0" + ip_address(group).packed
+    return to_group(group, body, guest.ipv4, mac_of(guest).octets, proto=socket.IPPROTO_IGMP)
+
+
+async def test_a_joined_lan_gets_every_request(network: FloodLab) -> None:
     sender, host = network.pods[0], network.hosts[4]
     host.ip(
         "link add lan type veth peer name far", "link set far up", "link set lan master weave up"
     )
+    unused = (str(ip_address(sender.ipv4) + 1000 + n) for n in itertools.count())
     with host.capture("far") as capture:
 
         def arrives() -> bool:
-            send(sender, "239.7.7.7")
-            return any("239.7.7.7" in describe(each.data) for each in capture.packets())
+            send_frame(sender, arp(next(unused), sender.ipv4, mac_of(sender).octets))
+            return any(f"tell {sender.ipv4}" in describe(each.data) for each in capture.packets())
 
-        await until(arrives, "the LAN gets a group that nobody has joined")
-        capture.clear()
-        await host.stop_weft()
-        await host.start_weft(*OPTIONS, peers=[network.hosts[0].address])
+        await until(arrives, "the LAN gets a first request for an address of the sender's host")
+    host.ip("link del lan")
 
-        async def is_limiting() -> bool:
-            return await count(host, "contained_frames") > 0
 
-        await network.start_pod(host)
-        await until(is_limiting, "the new router limits floods")
-        assert [each for each in capture.packets() if each.data[6:12] == QUERIER] == []
+async def test_a_snooping_node_of_0_6_0_is_a_neighbour_and_is_upgraded_and_rolled_back() -> None:
+    async with Lab(3, containers=0) as lab:
+        staying, changing, _ = lab.hosts
+        staying.code = changing.code = await built(PREVIOUS)
+        seeds = "--ipalloc-init=seed=" + ",".join(host.peer_name for host in lab.hosts)
+        options = (*RANGE, seeds, "--flood-limit=2")
+        await lab.start_weft(*options, mesh=True)
+        await lab.converged()
+        network = FloodLab(lab)
+        await network.until_limited()
+        pods = [await network.start_pod(host) for host in lab.hosts]
+        assert mac_of(pods[1]).octets[3:] == ip_address(pods[1].ipv4).packed[1:]
+
+        async def has_published(host: Host) -> bool:
+            return "listeners here: 1" in await http_get(host, "/status")
+
+        async def replace(code: Path | None, *more: str) -> None:
+            """Replace the second node while all containers send to each other."""
+            changing.code = code
+            standby = await changing.stand_by(*options, *more, peers=[staying.address])
+            destinations = [BROADCAST, GROUP, *(each.ipv4 for each in pods)]
+            with NumberedTraffic(pods, destinations, per_s=20) as traffic:
+                await changing.hand_over(standby)
+                await network.until_limited()
+                await until(partial(traffic.is_arriving, time.monotonic()), "all flows arrive")
+            assert [each for each in traffic.flows() if each.lost or each.doubled] == []
+            assert "control link" not in standby.stderr()
+
+        with ExitStack() as members:
+            for each in pods:
+                members.enter_context(join_group(each))
+            for host in (staying, changing):
+                await until(partial(has_published, host), "0.6.0 lists the group", poll_s=0.3)
+            await replace(None, "--no-multicast-snooping")  # as from a unit or a pod's EXTRA_ARGS
+            assert await has_published(staying)
+            before = await count(staying, "directed_frames")
+            for receiver in pods[1:]:
+                await captures(pods[0], receiver, "ethwe", "239.7.7.7")
+            assert await count(staying, "directed_frames") > before
+            pods[0].ip("neigh flush dev ethwe")
+            assert await reaches(pods[0], pods[1].ipv4, (await network.start_pod(changing)).ipv4)
+            await replace(staying.code)
 
 
 @pytest.mark.smoke
@@ -395,12 +383,13 @@ async def test_three_hosts_limit_their_floods() -> None:
         await lab.converged()
         network = FloodLab(lab)
         client, server = [await network.start_pod(host) for host in lab.hosts[:2]]
-        await network.wait_for_listeners(client)
+        await network.until_limited()
         async with network.watching(client) as seen:
             assert await reaches(client, server.ipv4)
             with listening(server, "239.1.2.3") as sock:
                 await delivered(client, sock)
-        assert [each for each in seen if f"tell {client.ipv4}" in each or "239.1.2.3" in each] == []
+        assert [each for each in seen if f"{server.ipv4}, tell {client.ipv4}" in each] == []
+        assert any("239.1.2.3" in each for each in seen)
 
 
 async def test_weave_net_relays_requests_and_gets_every_group() -> None:

@@ -69,5 +69,5 @@ async def test_a_join_takes_the_network_above_both_limits() -> None:
                 await joining.start_weft(*options, peers=lab.targets(joining), password=PASSWORD)
                 await until_route(one, other, "direct")
                 await until_route(other, one, "direct")
-                assert "Floods: limited; groups with listeners here: 1" in await one.weft_status()
+                assert "Floods: limited" in await one.weft_status()
         assert faults(traffic) == []

@@ -16,6 +16,7 @@ import anyio
 import pytest
 
 from tests.netns.support import PASSWORD, Pinging, has_interface, netns
+from tests.releases import PREVIOUS, built
 from tests.waiting import until
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
@@ -218,3 +219,15 @@ async def test_a_first_host_keeps_its_networks_options() -> None:
             "--dns-domain=example.test",
             "--dns-ttl=7",
         ]
+
+
+async def test_an_upgrade_removes_the_option_for_snooping_and_can_be_rolled_back() -> None:
+    async with hosts_of_their_own(1) as lab:
+        (host,) = lab.hosts
+        host.code = await built(PREVIOUS)
+        await weft(host, "launch -d --no-password --no-multicast-snooping --mtu 1400")
+        assert "--no-multicast-snooping" in await stored(host)
+        for host.code, words in ((None, "reload"), (await built(PREVIOUS), "launch -d")):
+            assert "the node has restarted" in (await weft(host, words)).stderr
+            assert await stored(host) == 'WEFT_ARGS="--mtu=1400"\n'
+            assert "settings" not in (await weft(host, "status")).stdout

@@ -153,7 +153,7 @@ def test_periodic_digests_repair_lost_broadcasts_both_ways(kinds: str) -> None:
     hosts = _line(net, kinds)
     net.run(SETTLED_S)
     for host in (hosts[0], hosts[-1]):
-        _lose_change(net, host, groups=b"\xef\1\1\1")
+        _lose_change(net, host, lan=True)
     assert net.run_until(lambda: _agree(hosts), 90) < GOSSIP_INTERVAL_S + 1
 
 

@@ -65,7 +65,7 @@ def summary(view: NodeView) -> str:
         + _line("Router", _router(view))
         + (_line("Members", view.members.summary) if view.members else "")
         + _paths_summary(view)
-        + (_line("Floods", floods) if view.floods and (floods := view.floods.summary) else "")
+        + (_line("Floods", "limited, except multicast") if view.limits_floods else "")
         + (_line("Offloads", offloads.summary(view.report)) if view.report else "")
         + (_line("FlowCache", printable(flow_cache.summary(cache))) if cache else "")
         + (_line("DockerDriver", view.docker.summary) if view.docker else "")

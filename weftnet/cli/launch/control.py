@@ -22,7 +22,7 @@ from weftnet.base.importing import importing
 from weftnet.base.sdnotify import Notifier, watchdog_interval_s
 from weftnet.base.standby import is_standby, wait_for_activation
 from weftnet.base.watchdog import log_stacks_on_hang
-from weftnet.cli.legacy import variable_warnings
+from weftnet.cli.legacy import strip_legacy, variable_warnings
 from weftnet.control.restarts import RestartLog
 from weftnet.linux.lock_holder import holder_of
 from weftnet.linux.settings import neighbours
@@ -48,7 +48,8 @@ def run_supervised(arguments: Sequence[str]) -> None:
     """Run control with the supervisor's arguments. Raises WeftError if control cannot start."""
     from weftnet.options.parsing import parse_options
 
-    options = parse_options(ControlOptions, "weft control", arguments)
+    # If an upgrade fails, the previous release's supervisor starts this control with its options.
+    options = parse_options(ControlOptions, "weft control", strip_legacy(arguments)[0])
     log.setup(options.log_level, options.log_format)
     run_control(options)
 

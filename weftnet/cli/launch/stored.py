@@ -31,6 +31,7 @@ from weftnet.cli.launch.arguments import (
     parse,
     typed_in,
 )
+from weftnet.cli.legacy import NO_SNOOPING
 from weftnet.cli.terminal import notify
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.options.common import DEFAULT_PREFIX
@@ -173,7 +174,8 @@ class Launch:
         after = (self._before if keeps else {}) | changes
         self._after = {field: words for field, words in after.items() if words}
         is_same = keeps and self._after == self._before
-        self.arguments = self._file.arguments if is_same else command_line(self._after)
+        as_written = [w for w in self._file.arguments if w.partition("=")[0] != NO_SNOOPING]
+        self.arguments = as_written if is_same else command_line(self._after)
         self.once = ["--no-password"] if no_password else []
         self.settings = Settings.of(self.arguments, self.variables, self.path)
 
@@ -300,7 +302,8 @@ class Launch:
         ``with_once`` also stores the words in ``once``, because a starting service gets its options
         only from the file.
         """
-        if self._stored is not None and (self._is_launch or self.changed() or self.once):
+        is_new = self.arguments != self._file.arguments
+        if self._stored is not None and (self._is_launch or is_new or self.once):
             self._stored.save([*(self.once if with_once else ()), *self.arguments])
 
     def staging(self) -> AbstractContextManager[None]:

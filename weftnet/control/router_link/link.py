@@ -26,11 +26,9 @@ from weftnet.base.log import NICKNAMES, kv
 from weftnet.base.signals import Signal
 from weftnet.base.trigger import Trigger
 from weftnet.contract.ipc import (
-    AddressesClaimed,
     BridgeRepaired,
     Drain,
     FloodUpdate,
-    GroupListeners,
     Leaving,
     OpenPath,
     OpenStream,
@@ -100,12 +98,10 @@ class LinkServer:
         self._on_event = on_event
         self._connections: dict[int, _Connection] = {}
         self._waiters: dict[int, _Waiter] = {}
-        #: Emits whether a newly connected router can limit floods, or None when the link is lost.
-        self.router_linked = Signal[[bool | None]]()
+        #: Emits True when a router connects, and False when the link is lost.
+        self.router_linked = Signal[[bool]]()
         #: The router is about to stop, and waits for :meth:`send_drain`.
         self.router_leaving = Signal[[]]()
-        #: The router has seen multicast listeners, or addresses in use, on the bridge.
-        self.snooped = Signal[[GroupListeners | AddressesClaimed]]()
 
     @property
     def core(self) -> LinkCore:
@@ -264,8 +260,6 @@ class LinkServer:
                     self._on_readiness(True)
                 case RouterJoined() | OverlayEvent() | Leaving():
                     self._notify(action)
-                case GroupListeners() | AddressesClaimed():
-                    self.snooped.emit(action)
                 case RouterLost(pid, was_ready):
                     self._lost(pid, was_ready)
                 case ReportArrived(report):
@@ -307,7 +301,7 @@ class LinkServer:
         if was_ready:
             log.warning("router gone", extra=kv(pid=pid))
         self._on_readiness(False)
-        self.router_linked.emit(None)
+        self.router_linked.emit(False)
         for waiter in self._waiters.values():
             waiter.done.set()
 

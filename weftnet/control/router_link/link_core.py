@@ -26,7 +26,6 @@ from weftnet.contract.ipc import (
     BroadcastRoute,
     Drain,
     FloodUpdate,
-    GroupListeners,
     Leaving,
     MessageReader,
     NeedSnapshot,
@@ -125,8 +124,6 @@ Action = (
     | RouterEvent
     | OverlayEvent
     | ReportArrived
-    | GroupListeners
-    | AddressesClaimed
     | Leaving
 )
 
@@ -239,7 +236,9 @@ class LinkCore:
             return [BecameReady(state.hello.pid, message)]
         if isinstance(message, RouterReport):
             return [ReportArrived(message)]
-        if isinstance(message, GroupListeners | AddressesClaimed | Leaving):
+        if isinstance(message, AddressesClaimed):
+            return []
+        if isinstance(message, Leaving):
             return [message]
         if isinstance(message, PathMtuChanged):
             return state.note_path_mtu(message)

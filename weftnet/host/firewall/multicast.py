@@ -6,8 +6,8 @@ subnets. Weave Net drops the multicast of other subnets inside every container. 
 by a container's port only if its source is in a subnet of that container.
 
 There are two exceptions, which reach every container. One is IPv6 groups with link scope
-(``ff02::/16``), whose senders use link-local addresses and so have no subnet. The other is the
-router's IGMP queries, which come from 0.0.0.0.
+(``ff02::/16``), whose senders use link-local addresses and so have no subnet. The other is IGMP
+from 0.0.0.0, the address from which the snooping switches of a joined LAN send their queries.
 
 Sans-IO. Ref: docs/protocol/packet-filter.md#bridged-frames.
 """
@@ -68,7 +68,7 @@ def isolate(where: Command, ports: Ports) -> list[Command]:
     for hook in ("forward", "output"):  # from other ports, from the host itself
         commands.append({"add": {"chain": where | _chain(hook, hook)}})
         if hook == "forward" and Family.IPV4 in families:
-            rule = {"chain": hook, "comment": "IGMP queries of the router", "expr": _QUERIES}
+            rule = {"chain": hook, "comment": "IGMP queries of switches", "expr": _QUERIES}
             commands.append({"add": {"rule": where | rule}})
         for family in families:
             comment = f"{family} multicast of other subnets, {hook}"

@@ -55,7 +55,7 @@ def guard_container_end(ifname: str, *, quiet: bool = False) -> None:
     revalidates the MAC addresses of its neighbours. Its link-local address is derived from its MAC
     address, as port security expects.
 
-    With ``quiet``, the interface announces nothing when it comes up; see :func:`announce_changes`.
+    With ``quiet``, the interface announces nothing when it comes up.
 
     Raises:
         NetlinkError: a setting cannot be written.
@@ -66,16 +66,6 @@ def guard_container_end(ifname: str, *, quiet: bool = False) -> None:
     for family in ("ipv4", "ipv6"):
         for key, value in NEIGHBOUR_TIMING:
             _set(NET / family / "neigh" / ifname / key, value)
-
-
-def announce_changes(ifname: str) -> None:
-    """Make the kernel announce a container's addresses if its MAC address changes.
-
-    Raises:
-        NetlinkError: a setting cannot be written.
-    """
-    _set(NET / "ipv4/conf" / ifname / "arp_notify", "1")
-    _set(NET / "ipv6/conf" / ifname / "ndisc_notify", "1")
 
 
 def enable_ipv6(ifname: str) -> None:

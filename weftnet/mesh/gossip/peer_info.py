@@ -48,8 +48,7 @@ class PeerInfo(msgspec.Struct, frozen=True, omit_defaults=True):
     prefix: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f:./]{0,49}\Z")] = ""
     node: str = ""
     mtu: _Short = 0
-    #: For ``groups`` and ``lan``, see docs/protocol/floods.md#messages.
-    groups: bytes | None = None
+    #: True if the peer's bridge leads to a LAN, so that the peer needs every ARP request.
     lan: bool = False
     #: Always set, since a node of 0.6.0 compares digests only with peers that have this flag.
     digests: bool = False

@@ -94,7 +94,7 @@ _TO_DISCOVERY: Final[list[Command]] = [
     match({"meta": {"key": "l4proto"}}, socket.IPPROTO_ICMPV6),
     {"jump": {"target": _DISCOVERY}},
 ]
-#: Accept IGMP, by which the router learns a pod's multicast groups. Like MLD, it is never routed.
+#: Accept IGMP, by which multicast routers learn a pod's groups. Like MLD, it is never routed.
 _IGMP: Final[list[Command]] = [
     match(payload("ip", "protocol"), 2),
     match(payload("ip", "ttl"), 1),
