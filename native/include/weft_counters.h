@@ -47,6 +47,7 @@
     X(DROP_LOCAL_DESTINATION, drop_local_destination)   \
     X(DROP_FLOOD_LIMIT, drop_flood_limit)               \
     X(DROP_BAD_DIRECTED, drop_bad_directed)             \
+    X(DROP_STALE_FLOOD, drop_stale_flood)               \
     X(DROP_PING, drop_ping)                             \
     X(DROP_NO_ROUTE, drop_no_route)                     \
     X(DROP_NO_ADDRESS, drop_no_address)                 \

@@ -29,8 +29,6 @@ OPTIONS = (
 #: The processes of the first hosts are never replaced, so that their leaks show.
 SPARED = 2
 _STEP_S = 4.0
-#: The time in which a router that was frozen forwards the frames that have queued up for it.
-_BACKLOG_S = 2.0
 #: On both sides of the time-outs of a link, of retained routes, and of a TCP connection.
 _DURATIONS_S = (1, 3, 6, 12, 30)
 _NO_UDP = """table inet chaos {
@@ -52,11 +50,6 @@ class Chaos:
         self._rng = random.Random(seed)
         self._locks = defaultdict(anyio.Lock)
         self._ended_logs: list[str] = []
-        self._thawed_at: list[float] = []
-
-    def is_forwarding_backlog(self, at: float) -> bool:
-        """Return whether a frozen host had resumed shortly before the monotonic time ``at``."""
-        return any(0 <= at - thawed_at < _BACKLOG_S for thawed_at in self._thawed_at)
 
     def logs(self) -> list[str]:
         return [*self._ended_logs, *(host.weft.stderr() for host in self._lab.hosts)]
@@ -143,7 +136,6 @@ class Chaos:
         pids = [pid for role in ("launch", "control", "router") for pid in host.pids(role)]
         _signal(pids, signal.SIGSTOP)
         await anyio.sleep(duration_s)
-        self._thawed_at.append(time.monotonic())
         _signal(pids, signal.SIGCONT)
 
     async def _block_udp(self, host: Host, duration_s: float) -> None:

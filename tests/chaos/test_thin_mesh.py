@@ -109,11 +109,8 @@ async def test_all_is_well_after_the_faults():
             flows = traffic.flows()
             print(time.strftime("%T"), "calm;", max(flows, key=lambda each: each.doubled))
             for flow in flows:
-                # A router that resumes after a freeze forwards its queued floods, which arrive as
-                # duplicates. A change of routes may duplicate a frame too, but many duplicates at
-                # other times indicate a forwarding loop.
-                copies = [at for at in flow.doubled_at if not chaos.is_forwarding_backlog(at)]
-                assert len(copies) <= STEPS // 3, f"frames have looped: {flow}"
+                # A change of routes may duplicate a frame, but many duplicates indicate a loop.
+                assert flow.doubled <= STEPS // 3, f"frames have looped: {flow}"
 
             assert len({each.ipv4 for each in chaos.guests.values()}) == len(chaos.guests)
             await until_none(checks.losses_or_duplicates, calm_at + FRAMES_S)

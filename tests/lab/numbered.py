@@ -17,7 +17,7 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import ExitStack, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from functools import partial
 from itertools import pairwise, permutations
 from typing import Final, Self
@@ -42,8 +42,7 @@ class Flow:
 
     ``gap_s`` is the longest time without a datagram. ``last_loss_at`` is when the last lost
     datagram was sent, and ``last_arrival_at`` is when the last datagram arrived. Both are values of
-    ``time.monotonic``, or 0 if there was no such datagram. ``doubled_at`` has the arrival time of
-    each duplicate.
+    ``time.monotonic``, or 0 if there was no such datagram.
     """
 
     sender: str
@@ -54,7 +53,6 @@ class Flow:
     gap_s: float
     last_loss_at: float
     last_arrival_at: float
-    doubled_at: tuple[float, ...] = field(default=(), repr=False)
 
 
 def join_group(container: Container) -> socket.socket:
@@ -123,12 +121,7 @@ class NumberedTraffic:
 
     def _flow(self, sender: int, receiver: int, destination: int) -> Flow:
         arrivals = self._arrivals[sender, receiver, destination]
-        numbers: set[int] = set()
-        doubled_at = []
-        for number, at in arrivals:
-            if number in numbers:
-                doubled_at.append(at)
-            numbers.add(number)
+        numbers = {number for number, _ in arrivals}
         losses = [at for number, at in enumerate(self._sent_at) if number not in numbers]
         times = [self._sent_at[0], *(at for _, at in arrivals), self._sent_at[-1]]
         return Flow(
@@ -136,11 +129,10 @@ class NumberedTraffic:
             self._containers[receiver].name,
             self._destinations[destination],
             lost=len(losses),
-            doubled=len(doubled_at),
+            doubled=len(arrivals) - len(numbers),
             gap_s=max(later - earlier for earlier, later in pairwise(times)),
             last_loss_at=max(losses, default=0.0),
             last_arrival_at=arrivals[-1][1] if arrivals else 0.0,
-            doubled_at=tuple(doubled_at),
         )
 
     def _run(self) -> None:

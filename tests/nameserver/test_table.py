@@ -88,9 +88,9 @@ def test_routers_agree_on_what_each_of_them_has(
             for sender in routers:
                 messages = [each for each in (sender.channel.complete(),) if each is not None]
                 messages += [each for each in sender.channel.take_updates() if each is not None]
-                for receiver in routers:
+                for receiver in (each for each in routers if each is not sender):
                     for payload in [data for each in messages for data in each.encode()]:
-                        assert sender is receiver or receiver.channel.on_gossip(payload, 0.0) or 1
+                        receiver.channel.on_gossip(payload, 0.0)
 
     for kind, at, hostname, container, address in operations:
         router, mine = routers[at], (hostname.lower(), container, address)

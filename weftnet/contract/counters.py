@@ -184,6 +184,10 @@ class Counter(StrEnum):
             "neither ARP nor IP multicast"
         ),
     )
+    DROP_STALE_FLOOD = (
+        "drop_stale_flood",
+        "flooded frame from a peer that may have waited while the router was frozen",
+    )
     DROP_PING = (
         "drop_ping",
         "frame of weft ping that is malformed, misdirected, or above the rate limit",

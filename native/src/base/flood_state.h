@@ -69,7 +69,9 @@ typedef struct wn_floods {
     wn_sighting sightings[WN_SIGHTING_SLOTS];
     uint32_t rarp_minute;
     uint8_t rarp_sent[WN_RARP_BITS / 8];
-    uint64_t simulated_ms; /* see wn_floods_set_clock */
+    uint64_t running_ms;     /* when the router was last seen running; 0 before the first tick of the echoes */
+    uint64_t stale_until_ms; /* until this time, received floods may have waited for a frozen router */
+    uint64_t simulated_ms;   /* see wn_floods_set_clock */
     wn_duplicates duplicates;
 } wn_floods;
 

@@ -8,6 +8,7 @@
 #include "echoes.h"
 #include "fast_path/fast.h"
 #include "fast_path/fast_maps.h"
+#include "floods/floods.h"
 #include "tables/tables.h"
 
 /* A link that receives at least this many frames in one tick may have bulk traffic. */
@@ -359,6 +360,7 @@ int wn_echoes_tick(wn_datapath *dp, wn_batch *batch, int vxlan_fd, uint16_t *cha
     wn_tick t = {.dp = dp, .batch = batch, .fast = wn_fdb_fast(dp->fdb), .vxlan_fd = vxlan_fd, .now_ms = now_ms};
     t.before_ms = dp->echoes.overload.ticked_ms;
     t.overload_ms = wn_overload_tick(&dp->echoes.overload, now_ms);
+    wn_floods_tick(dp);
     int n = 0;
     wn_batch_reset(batch);
     for (uint16_t forwarder = next_watched(dp, 0); forwarder < WN_FORWARDERS_MAX;

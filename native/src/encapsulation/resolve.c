@@ -16,6 +16,7 @@ typedef struct resolver {
     const wn_frame *last; /* the last frame whose MAC addresses were looked up */
     uint64_t now_ms;
     uint32_t now_s;
+    bool is_stale; /* the frames may have waited through a freeze of this router */
 } resolver;
 
 /* Return true if we forward a flood of `source` that arrived from `from`, which must be our parent in the source's
@@ -62,6 +63,11 @@ static void resolve(resolver *r, wn_frame *frame)
     if (directed)
         wn_restore(r->dp, frame);
     look_up(r, frame);
+    if (r->is_stale && !frame->here && !directed) {
+        frame->deliver = 0;
+        wn_count(r->dp, WN_C_DROP_STALE_FLOOD, 1);
+        return;
+    }
     frame->flood = !frame->here && !directed && forwards_flood(source, frame->from);
     if (!directed && may_be_duplicate(r, frame))
         wn_suppress_duplicate(r->dp, frame, r->now_ms);
@@ -93,6 +99,7 @@ void wn_resolve(wn_datapath *dp, wn_batch *batch, uint32_t now_s)
     pthread_mutex_lock(&dp->fdb_lock);
     wn_datapath_sweep(dp, now_s);
     resolver r = {.dp = dp, .batch = batch, .tables = dp->tables, .now_s = now_s, .now_ms = wn_coarse_ms(dp)};
+    r.is_stale = wn_floods_are_stale(&dp->floods, r.now_ms);
     for (uint32_t i = 0, prefetched = 0; i < count; i++) {
         for (prefetched = MAX(prefetched, i); prefetched < count && prefetched <= i + WN_FDB_AHEAD; prefetched++)
             if (!frames[prefetched].is_predicted)

@@ -10,6 +10,10 @@
  * An entry is never evicted within WINDOW_MS, because a looping frame could then be mistaken for a new frame. If the
  * table has no room for a frame, the frame is accepted only from our parent in the source's current tree.
  *
+ * While a router is frozen, its neighbours choose other trees, and floods queue up in its sockets. When it resumes, the
+ * other routers no longer remember these frames, so it must discard them. It recognises a freeze by a gap in its own
+ * clock. The kernel's receive timestamps would not reveal a suspended virtual machine, whose kernel is frozen too.
+ *
  * Ref: docs/protocol/sleeve.md#changes-of-routes.
  */
 #include "floods.h"
@@ -34,6 +38,8 @@
 #define UNICAST_WAYS 2u
 /* How long neighbours may still flood on a source's previous tree: HOLD_S in router/held_routes.py, plus a margin. */
 #define OVERLAP_MS 6000u
+/* How long floods are discarded after a freeze. That is many times as long as reading a full socket takes. */
+#define BACKLOG_MS 500u
 
 void wn_floods_set_clock(wn_datapath *dp, uint64_t now_ms) { dp->floods.simulated_ms = now_ms; }
 
@@ -44,6 +50,25 @@ uint64_t wn_coarse_ms(const wn_datapath *dp)
     struct timespec now;
     clock_gettime(CLOCK_MONOTONIC_COARSE, &now);
     return (uint64_t)now.tv_sec * 1000u + (uint64_t)now.tv_nsec / 1000000u;
+}
+
+bool wn_floods_are_stale(wn_floods *floods, uint64_t now_ms)
+{
+    if (!floods->running_ms)
+        return false; /* Without ticks, a gap only means that no frame has arrived. */
+    if (now_ms > floods->running_ms + WINDOW_MS)
+        floods->stale_until_ms = now_ms + BACKLOG_MS;
+    floods->running_ms = now_ms;
+    return now_ms < floods->stale_until_ms;
+}
+
+void wn_floods_tick(wn_datapath *dp)
+{
+    pthread_mutex_lock(&dp->fdb_lock);
+    const uint64_t now_ms = wn_coarse_ms(dp);
+    wn_floods_are_stale(&dp->floods, now_ms); /* After a freeze, this tick may run before the first read. */
+    dp->floods.running_ms = now_ms;
+    pthread_mutex_unlock(&dp->fdb_lock);
 }
 
 static uint64_t mix(uint64_t hash, uint64_t word)

@@ -71,6 +71,11 @@ void wn_trees_compare(const wn_tables *old, wn_tables *tables, uint64_t now_ms);
  * is flooded further. On entry, the flags reflect only the current tree. The caller holds the read lock and fdb_lock,
  * and has read `now_ms` under these locks. */
 void wn_suppress_duplicate(wn_datapath *dp, wn_frame *frame, uint64_t now_ms);
+/* Record that the router is running. Call this several times a second, so that a longer gap reveals a freeze. */
+void wn_floods_tick(wn_datapath *dp);
+/* Return true if the floods that are read now may have waited through a freeze. The caller holds fdb_lock, and has read
+ * `now_ms` under that lock. */
+bool wn_floods_are_stale(wn_floods *floods, uint64_t now_ms);
 
 /* The caller of all functions below holds the read lock and fdb_lock. */
 

@@ -8,8 +8,8 @@ import pytest
 
 from tests.native.floods.network import data
 from tests.native.world import BROADCAST, DatapathHarness, datagram, forwarder_of, frame_of, record
-from weftnet.native import lib
-from weftnet.native.datapath import Tables
+from weftnet.native import ffi, lib
+from weftnet.native.datapath import Batch, Tables
 
 US, PARENT, OTHER, OLD, CHILD, SOURCE = range(6)
 FRAME = frame_of(50, BROADCAST)
@@ -59,6 +59,28 @@ def test_the_first_copy_counts_from_any_neighbour() -> None:
     assert relay.flood(OTHER, FRAME) == (1, 1)
     assert relay.flood(PARENT, FRAME) == relay.flood(OLD, FRAME) == (0, 0)
     assert relay.counted()["duplicate_frames"] == 2
+
+
+@pytest.mark.parametrize("ticks_first", [False, True])
+def test_floods_are_discarded_after_a_freeze_but_not_after_idle_time(ticks_first: bool) -> None:
+    relay, batch = Relay(), Batch()
+    relay.learn(US, 7)
+
+    def tick() -> None:
+        lib.wn_echoes_tick(relay.datapath.c, batch.c, -1, ffi.NULL)
+
+    for _ in range(20):
+        tick()
+        relay.pass_time(lib.WN_ECHO_TICK_MS)
+    assert relay.flood(PARENT, FRAME) == (1, 1)
+    relay.pass_time(1000)
+    if ticks_first:
+        tick()
+    assert relay.flood(PARENT, FRAME, frame_of(50, 8)) == (0, 0)
+    assert relay.flood(PARENT, frame_of(50, 7)) == (1, 0), "unicast for our bridge passes"
+    assert relay.drops() == {"drop_stale_flood": 2}
+    relay.pass_time(500)
+    assert relay.flood(PARENT, FRAME) == (1, 1)
 
 
 def test_repetitions_of_the_sender_all_arrive() -> None:
