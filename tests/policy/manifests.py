@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from weftnet.policy.files.json_reader import CHUNK_LEN
 from weftnet.policy.files.manifests import ManifestReader
 from weftnet.policy.files.records import Manifests
-from weftnet.policy.files.stream import CHUNK_LEN
 from weftnet.policy.rules.labels import NAME_LABEL, Labels
 from weftnet.policy.rules.model import Pod
 

@@ -85,7 +85,10 @@ def test_a_url(monkeypatch: pytest.MonkeyPatch) -> None:
                 "subdirectories"
             ),
         ),
-        ("/dev/zero", "/dev/zero, line 1: it is not text, or not valid YAML"),
+        (
+            "/dev/zero",
+            "/dev/zero: it is not text in UTF-8: control characters are not allowed (byte 0)",
+        ),
     ],
 )
 def test_what_cannot_be_read(path: str, message: str) -> None:

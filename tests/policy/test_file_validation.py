@@ -1,4 +1,4 @@
-"""Tests that objects in files get the API server's defaults and validation."""
+"""Tests that objects in files get the API server's defaults, and that mistakes are refused."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from tests.fuzz.text import policies
 from tests.policy.files import GOOD, as_json, read, refusal
 from tests.policy.world import cluster_policy, policy
 from weftnet.policy.files.records import Service, ServicePort
@@ -70,97 +71,75 @@ REFUSED = [
     (thing("pod"), "write Pod"),
     (thing("Deploymnet", version="apps/v1"), "write Deployment"),
     (workload("Deployment", OWN, "extensions/v1beta1"), "has to be of apps/v1"),
-    (named("name: Deny_All"), 'metadata.name: "Deny_All" is not a valid name'),
-    (named(f"name: {'a' * 254}"), "is not a valid name"),
     (named("generateName: a-"), "the policy has no name"),
-    (GOOD + "status: {}", "line 7: status: there is no such field"),
-    (named("name: a, finalizers: [a]"), "needs a domain"),
-    (named("name: a, creationTimestamp: today"), "not a time"),
     (named("name: 1"), "metadata.name: this is a number"),
-    (named("name: a, namespace: a.b"), "metadata.namespace"),
     (named("name: a, namspace: b"), "metadata.namspace: there is no such field; write namespace"),
-    (named("name: a, labels: {a: b c}"), 'metadata.labels.a: "b c" is not a valid value'),
-    (named("name: a, annotations: {a b: c}"), '"a b" is not a valid key'),
     (named("name: a, annotations: {a: true}"), "write it in quotes"),
-    (named(f"name: a, annotations: {{a: {'b' * 262_144}}}"), "they may have 256 KiB"),
-    (selector("matchLabels: {a: '*'}"), '"*" is not a valid value'),
-    (selector(f"matchLabels: {{a: {'b' * 64}}}"), "is not a valid value"),
-    (selector('matchLabels: {a: "b\\n"}'), "is not a valid value"),
-    (selector("matchLabels: {a/b/c: d}"), "is not a valid key"),
-    (selector("matchLabels: {Example.org/a: b}"), "is not a valid key"),
     (selector("matchLabels: {a: y}"), "this is true or false"),
     (selector("matchLabels: {a: 1e3}"), "this is a number"),
     (selector("app: web"), "spec.podSelector.app: there is no such field"),
-    (selector("matchExpressions: [{key: a=b, operator: Exists}]"), "[0].key"),
-    (selector("matchExpressions: [{key: a, operator: In, values: ['b,c']}]"), "values[0]"),
     (selector("matchExpressions: [{key: a, operator: in, values: [b]}]"), "the operator 'in'"),
-    (policy("ingress: [{from: [{namespaceSelector: {matchLabels: {a: -b}}}]}]"), "valid value"),
     (policy("ingress: [{from: [null]}]"), "it has neither"),
-    (policy("policyTypes: [Ingress, Egress, Egress]"), "and no more"),
     (policy("policyTypes: [ingress]"), "neither Ingress nor Egress"),
-    (
-        policy("policyTypes: [Ingress]\negress: [{to: [{}]}]"),
-        "spec.egress[0].to[0]: it has neither",
-    ),
-    (port("port: 8000-9000"), "as port: 8000, endPort: 9000"),
-    *((port(f"port: '{each}'"), "name of a port") for each in ("HTTP", "a--b", "-a", "a" * 16, "")),
+    (port("port: 8000-9000"), "a range has port and endPort"),
+    (port("port: ''"), "is no name"),
     (port("port: 0"), "from 1 to 65535"),
     (port("port: 80.5"), "this is a fraction"),
     (port("port: true"), "this is true or false"),
-    (port("port: 80, endPort: 65536"), "endPort: ports are numbers"),
+    (port("port: 80, endPort: 65536"), "ports are numbers"),
     (port("port: 80, protocol: tcp"), "none of TCP, UDP, SCTP"),
-    (port("port: 80, protocol: ''"), "none of TCP, UDP, SCTP"),
-    (block("cidr: 10.1.2.3/8"), "beyond the prefix length; write 10.0.0.0/8 or 10.1.2.3/32"),
-    (block("cidr: 10.0.0.0/8, except: [10.1.2.3/16]"), "except[0]"),
-    (block("cidr: '::ffff:10.0.0.0/104'"), "IPv4-mapped"),
-    *(
-        (block(f"cidr: '{each}'"), "is not a network")
-        for each in ("", "10.0.0.1", "010.0.0.0/8", "10.0.0.0/08", "10.0.0.0/255.0.0.0", "::%a/0")
-    ),
-    *(
-        (block(f"cidr: 10.0.0.0/8, except: ['{each}']"), "is not a strict subset")
-        for each in ("192.168.0.0/16", "10.0.0.0/8", "0.0.0.0/0", "::a00:0/120")
-    ),
+    *((block(f"cidr: '{each}'"), "is not a network") for each in ("", "10.0.0.1", "010.0.0.0/8")),
     (cluster("").replace("  priority: 10\n", ""), "spec.priority: it is missing"),
     (cluster("").replace("10", "1001"), "between 0 and 1000"),
-    (cluster("").replace("Admin", "admin"), "none of Admin, Baseline"),
-    (cluster_policy("subject: {}"), "exactly one of namespaces, pods"),
-    (cluster_policy("subject: {nodes: {}}"), "spec.subject.nodes: there is no such field"),
-    (cluster_policy("subject: {pods: {namespaceSelector: {}}}"), "podSelector: it is missing"),
-    (cluster(f"ingress: [{', '.join([RULE] * 26)}]"), "it has 26 entries"),
-    (cluster("ingress: [null]"), "this is empty"),
-    (cluster("ingress: [{action: Deny, from: []}]"), "it has 0 entries"),
-    (cluster("ingress: [{action: Deny, from: [{networks: [10.0.0.0/8]}]}]"), "no such field"),
+    (cluster("").replace("Admin", "admin"), "neither Admin nor Baseline"),
+    (cluster_policy("subject: {}"), "spec.subject: it needs one of"),
+    (cluster_policy("subject: {nodes: {}}"), "spec.subject: it needs one of"),
+    (cluster("ingress: [null]"), "spec.ingress[0].action"),
+    (cluster("ingress: [{action: Deny, from: []}]"), "from: it is missing"),
+    (
+        cluster("ingress: [{action: Deny, from: [{networks: [10.0.0.0/8]}]}]"),
+        "only be destinations",
+    ),
     (to("nodes: {}", action="Allow"), "none of Accept, Deny, Pass"),
-    (to("nodes: {}", f"name: {'a' * 101}"), "100 characters"),
-    (to("nodes: {}, namespaces: {}"), "exactly one of"),
-    (to("nodes: {matchExpressions: [{key: a}]}"), "a key and an operator"),
-    (to("networks: []"), "it has 0 entries"),
-    (to("networks: [10.1.2.3/8]"), "beyond the prefix length"),
-    (to("networks: [10.0.0.0/8, 10.0.0.0/8]"), "appears twice"),
-    (to("domainNames: [a.io, a.io]"), "appears twice"),
+    (to("nodes: {}, namespaces: {}"), "several kinds of peer"),
+    (to("nodes: {matchExpressions: [{key: a, operator: Is}]}"), "the operator 'Is'"),
+    (to("domainNames: [a.io]", action="Deny"), "with the action Accept"),
     *(
         (to(f"domainNames: ['{each}']"), "is not a domain name")
         for each in ("*", "io", "*.io", "a.*.io", "_sip.a.io", "https://a.io")
     ),
-    (to("domainNames: [a.io]", "protocols: [{destinationNamedPort: web}]"), "no named ports"),
-    (to("nodes: {}", "protocols: []"), "it has 0 entries"),
-    (protocol("udp: {}"), "udp.destinationPort: it is missing"),
-    (protocol("destinationNamedPort: a, tcp: {destinationPort: {number: 1}}"), "exactly one of"),
     (protocol("tcp: {destinationPort: {number: 0}}"), "from 1 to 65535"),
-    (protocol("tcp: {destinationPort: {range: {start: 80, end: 80}}}"), "less than end"),
-    (thing("Namespace", metadata="name: a.b"), "is not a valid name"),
     (thing("Pod", "{hostnetwork: true}"), "write hostNetwork"),
-    (pod("{containerPort: 80, name: http_web}"), "containers[0].ports[0].name"),
-    (pod("{containerPort: 80, name: a}, {containerPort: 81, name: a}"), "appears twice"),
     (pod("{containerPort: '80'}"), "this is text"),
-    (pod("{name: web}"), "containerPort: ports are numbers"),
-    (workload("Deployment", OWN, labels="app: b"), "does not match the labels of the template"),
+    (pod("{name: web}"), "containers[0].ports[0]: ports are numbers"),
+    (pod("{containerPort: 80, protocol: tcp}"), "none of TCP, UDP, SCTP"),
     (workload("Deployment", OWN, labels="app: a, v: 1.5"), "template.metadata.labels.v"),
-    (workload("Deployment", f"{OWN}, replicas: -1"), "it is negative"),
     (thing("Deployment", version="apps/v1"), "spec.template: it is missing"),
     (thing("Service", "{ports: [{port: 80, targetPort: '80'}]}"), "without quotes"),
-    (thing("Service", "{ports: [{port: 80}], clusterIP: none}"), "neither an IP address nor None"),
+    (thing("Service", "{ports: [{port: 80, targetPort: -1}]}"), "targetPort: ports are numbers"),
+]
+
+#: Manifests that only the API server refuses.
+INVALID = [
+    named('name: "Deny_All\\0", namespace: a/b'),
+    named("name: a, finalizers: [a], creationTimestamp: today, labels: {a: b c}"),
+    selector('matchLabels: {a/b/c: "*\\e"}'),
+    port('port: "HTTP\\x01"'),
+    *(
+        block(f"cidr: '{each}'")
+        for each in ("10.1.2.3/8", "::ffff:10.0.0.0/104", "10.0.0.0/255.0.0.0", "::%a/0")
+    ),
+    *(
+        block(f"cidr: 10.0.0.0/8, except: ['{each}']")
+        for each in ("192.168.0.0/16", "0.0.0.0/0", "::a00:0/120")
+    ),
+    to("networks: []"),
+    to("domainNames: [a.io, a.io]", "protocols: [{destinationNamedPort: web}]"),
+    thing("Pod", metadata='name: "a/b\\b", namespace: "<\\x01"'),
+    thing("Pod") + "status: {podIP: none}",
+    pod("{containerPort: 80, name: a_b}, {containerPort: 81, name: a_b}"),
+    workload("Deployment", OWN, labels="app: b"),
+    thing("Service", "{ports: [{port: 80}], clusterIP: none}"),
 ]
 
 #: Manifests that are taken without a note.
@@ -180,7 +159,7 @@ TAKEN = [
 
 
 @pytest.mark.parametrize(("text", "reason"), REFUSED, ids=range(len(REFUSED)))
-def test_what_the_api_server_refuses_is_refused(text: str, reason: str) -> None:
+def test_mistakes_are_refused_with_their_line(text: str, reason: str) -> None:
     found = refusal(text)
     assert found.startswith("line ")
     assert reason in found
@@ -190,6 +169,12 @@ def test_what_the_api_server_refuses_is_refused(text: str, reason: str) -> None:
 def test_what_the_api_server_takes_is_taken(text: str) -> None:
     found = read(text)
     assert (len(found.objects), found.notes) == (1, [])
+
+
+@pytest.mark.parametrize("text", INVALID, ids=range(len(INVALID)))
+def test_queries_cope_with_what_only_the_api_server_refuses(text: str) -> None:
+    assert len(read(text).objects) == 1
+    policies(f"{text}\n{thing('Pod', metadata='name: b, namespace: x')}".encode())
 
 
 def test_null_is_dropped_from_a_mapping_and_empty_in_a_list() -> None:
@@ -213,8 +198,10 @@ def test_a_stored_policy_may_have_what_earlier_versions_took() -> None:
     [
         (policy("egress: []"), "spec.egress: it has no effect, and egress stays open"),
         (policy("policyTypes: [Egress]\ningress: [{}]"), "policyTypes has to name Ingress"),
-        (to("domainNames: [a.io]", action="Deny"), "nodes do not understand this, and fail closed"),
-        (to("nodes: {matchExpressions: [{key: a, operator: Is}]}"), "the operator 'Is'"),
+        (
+            to("domainNames: [a.io]", action="Deny").replace("{name:", "{uid: u, name:"),
+            "nodes do not understand this, and fail closed",
+        ),
         ("kind: Pod\nmetadata: {name: a}", "it has no apiVersion, so kubectl would refuse it"),
     ],
 )
@@ -261,7 +248,6 @@ def test_the_defaults_of_workloads() -> None:
     text += workload("DaemonSet", OWN).replace("containers", "hostNetwork: true, containers")
     text += workload("Job", "parallelism: 2", "batch/v1")
     found = read(text).pods
-    assert [each.replicas for each in found] == [1, 3, None, 2]
     assert [each.kind for each in found if each.host_network] == ["DaemonSet"]
     assert found[3].pod.labels == {"app": "a", "job-name": "a", "batch.kubernetes.io/job-name": "a"}
 

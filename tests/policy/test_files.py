@@ -20,6 +20,7 @@ from weftnet.policy.files.manifests import ManifestReader
 from weftnet.policy.files.records import Service, ServicePort
 
 POD = "kind: Pod\nmetadata:\n  name: a\n"
+NOT_TEXT = "it is not text in UTF-8"
 
 
 def names(text: str) -> list[str]:
@@ -34,12 +35,12 @@ def names(text: str) -> list[str]:
         GOOD.replace("\n", "\r\n").encode(),
         GOOD.encode("utf-16"),
         b"\xfe\xff" + GOOD.encode("utf-16-be"),
-        ("# café\n" + GOOD).encode("latin-1"),
-        (POD + "\ufeff" + GOOD).encode(),
+        b"\xef\xbb\xbf" + json.dumps(as_json("good", note="\N{LOCK}"), indent=1).encode(),
+        json.dumps(as_json("good"), indent="\t").replace("\n", "\r\n").encode("utf-16"),
         (
             GOOD + "---\nkind: ConfigMap\ndata:\n  equal: =\n  <: !custom x\n  1: 2024-13-45\n"
         ).encode(),
-        json.dumps(as_json("good", note="\N{LOCK} \ud83d"), indent="\t").encode(),
+        json.dumps(as_json("good", note="\N{LOCK}"), indent="\t").encode(),
         (json.dumps(as_json("good")) + "\n---\n" + POD).encode(),
         json.dumps(as_json("good")).replace('"', "").encode(),
         ("# a comment\n---\n---\n" + GOOD + "---\n...\n").encode(),
@@ -49,6 +50,18 @@ def names(text: str) -> list[str]:
 )
 def test_file_encodings_and_formats(content: bytes) -> None:
     assert read_manifests({"f.yaml": content}).policies[0].name == "good"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("line_end", ["\n", "\r\n"])
+def test_a_policy_is_the_same_however_it_was_saved(encoding: str, line_end: str) -> None:
+    text = policy("podSelector:\n  matchLabels:\n    app: db\ningress:\n- ports:\n  - port: 80")
+    noted = text.replace("{name:", "{annotations: {note: 数据库 \N{LOCK}}, name:")
+    saved = f"# Только база, קובץ\n{noted}".replace("\n", line_end)
+    assert "数据库" in saved
+    assert read_manifests({"f.yaml": saved.encode(encoding)}) == read(text)
+    wrong = saved.replace("port:", "порт:").encode(encoding)
+    assert refusal(wrong).startswith("line 12: spec.ingress[0].ports[0].порт: there is no such")
 
 
 def test_a_list_as_kubectl_exports_it() -> None:
@@ -86,12 +99,18 @@ def test_workloads_stand_for_their_pods() -> None:
     [
         ("hello", "line 1: this is not an object of Kubernetes; it has no kind"),
         ("- a\n- b", "line 1: this is not an object of Kubernetes; it has no kind"),
-        (GOOD.encode("utf-32"), "it is saved as UTF-32; save it as UTF-8"),
-        (GOOD.encode("utf-16-le"), "it is saved as UTF-16; save it as UTF-8"),
-        (GOOD + "#\0", "line 7: it is not text, or not valid YAML"),
+        (GOOD.encode("utf-32"), f"{NOT_TEXT}: control characters are not allowed (byte 2)"),
+        (GOOD.encode("utf-16-le"), f"{NOT_TEXT}: control characters are not allowed (byte 1)"),
+        ("# süß\n".encode("latin-1"), f"{NOT_TEXT}: invalid leading UTF-8 octet (byte 3)"),
+        ('\n{"kind": "é"}'.encode("latin-1"), "line 2: Invalid UTF-8 encoded string"),
+        ('{"kind": 1e999}', "line 1: Number out of range - at `$[...]`"),
         (
-            POD + "  labels:\n    {{- include 'x' }}\n",
-            "line 5: this is a template; give the output of `helm template`",
+            POD + "  labels:\n    app: {{ .Values.app }}\n",
+            "line 5: a key is not text; if this is a template, render it first",
+        ),
+        (
+            POD + "---\n\ufeff" + GOOD.removeprefix("---\n"),
+            "line 5: this is not an object of Kubernetes; it has no kind",
         ),
         (
             '{"kind": "List", "items": [\n{"kind": "Secret"},\n7]}',
@@ -101,10 +120,20 @@ def test_workloads_stand_for_their_pods() -> None:
             '{"kind": "List", "items": [\n{"kind": "Secret"},\n{a: 1}]}',
             "line 3: items[1]: this is not an object of Kubernetes; it has no kind",
         ),
+        (
+            '{"kind": "Secret"}\n{"kind": "Secret"]',
+            (
+                "line 2: it is not valid YAML: did not find expected <document start>; JSON is "
+                "malformed: expected ',' or '}' (byte 36)"
+            ),
+        ),
         ("kind: " + "[" * 990, "it is nested too deeply"),
         # the JSON decoder's limit depends on Python's version
         ('{"kind": ' + "[" * 500_000, "it is nested too deeply"),
-        ("kind: Pod\n\tmetadata: {}", "line 2: the line begins with a tab; indent it by spaces"),
+        (
+            "kind: Pod\n\tmetadata: {}",
+            "line 2: it is not valid YAML: found a tab character that violates indentation",
+        ),
         ("kind: [Pod}", "line 1: it is not valid YAML: did not find expected ',' or ']'"),
         ("kind: &a [*a]", "line 1: *a refers to no anchor that is complete"),
         (
@@ -168,7 +197,14 @@ def test_a_refusal_names_cause_and_place(content: str | bytes, reason: str) -> N
 def test_alias_expansion_is_limited() -> None:
     lines = ["a0: &a0 [1, 1, 1, 1, 1, 1, 1, 1, 1]"]
     lines += [f"a{at}: &a{at} [{', '.join([f'*a{at - 1}'] * 9)}]" for at in range(1, 12)]
-    assert refusal("\n".join(lines)) == "line 6: it is too large; aliases may have 1,000,000 values"
+    assert refusal("\n".join(lines)) == "line 7: it is too large; aliases may have 1,000,000 values"
+
+
+@pytest.mark.parametrize("anchor", [f"[{'1, ' * 10_000}]", "a" * 1_000_000], ids=["list", "text"])
+def test_the_limit_on_aliases_is_for_the_whole_file(anchor: str) -> None:
+    items = "- {kind: Secret, data: *a}\n" * 200
+    found = refusal(f"kind: List\nshared: &a {anchor}\nitems:\n{items}")
+    assert found.endswith("it is too large; aliases may have 1,000,000 values")
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -203,12 +239,15 @@ def test_mutated_files_are_parsed_or_refused(seed: int) -> None:
             (word, word)
             for word in ("=", "1:30", "2024-01-02", "yEs", "1.2.3", "0x", "-a", "1e999")
         ),
-        *((word, 80) for word in ("80", "+80", "0120", "0o120", "0x50", "8_0")),
+        *((word, 80) for word in ("80", "+80", "0120", "0o120", "0x50", "0X50", "8_0")),
         *((word, 80.0) for word in ("80.0", "8e1", "080")),
         ("'80'", "80"),
         ("!!str 80", "80"),
         ("!!int '80'", 80),
+        ("!!int 1:30", "1:30"),
         ("!!binary d2Vi", "web"),
+        ("[&a 1, &a 2, *a]", [1, 2, 2]),
+        ("{b: 1, <<: {b: 2}}", {"b": 2}),
         ("{on: 1, 0x10: 2}", {"true": 1, "16": 2}),
         ("[&a {b: 1, c: 1}, {<<: *a, c: 2}]", [{"b": 1, "c": 1}, {"b": 1, "c": 2}]),
         ("{<<: [{b: 1}, {b: 2, c: 2}], '<<': 3}", {"b": 1, "c": 2, "<<": 3}),
@@ -222,15 +261,16 @@ def test_yaml_is_read_as_kubernetes_reads_it(text: str, value: object) -> None:
 @pytest.mark.parametrize("length", [1, 7, 1000])
 @pytest.mark.parametrize("comma", ["", ","])
 def test_json_is_read_in_pieces_of_any_length(length: int, comma: str) -> None:
-    """A comma after the last item makes it YAML, which takes over in the middle of the List."""
+    """A comma after the last item makes it YAML, which is then read from the beginning."""
     items = [as_json(f"p{number}", note="é" * 3000) | {"status": 12345} for number in range(60)]
-    text = json.dumps({"items": items, "kind": "List"}, ensure_ascii=False, indent=1)
+    listed = {"apiVersion": "v1", "items": [], "kind": "List"}
+    text = json.dumps(listed | {"items": items}, ensure_ascii=False, indent=1)
     raw = (text.replace("\n ]", f"{comma}\n ]")).encode()
     length *= 13
     pieces = (raw[at : at + length] for at in range(0, len(raw), length))
     *found, last = (each.value for each in read_documents("f.json", pieces))
     assert found == items
-    assert last == {"items": [], "kind": "List"}
+    assert last == listed
 
 
 def test_a_stream_of_json_objects() -> None:
@@ -298,38 +338,47 @@ def test_the_namespace_is_for_objects_without_one() -> None:
     ]
     assert found.policies[1].subject.namespace == "shop"
     assert (found.defaulted, found.namespaces, [*all_namespaces(found)]) == (2, {}, ["shop", "x"])
-    with pytest.raises(ConfigError, match='--namespace: "Shop" is not a valid name'):
-        read(GOOD, namespace="Shop")
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("start", "piece"), [("", "y\n"), ('{"a": "', "b"), ('{"a": [', "1,"), ("", " ")]
-)
+@pytest.mark.parametrize(("start", "piece"), [("", "y\n"), ("a: '", "b"), ("", " ")])
 def test_an_endless_object_is_refused(start: str, piece: str) -> None:
     chunks = chain([start.encode()], repeat(piece.encode() * 50_000))
     with pytest.raises(ConfigError, match="f: it is too large; one object may have 16 MiB"):
         ManifestReader().read("f", chunks)
 
 
+@pytest.mark.parametrize("around", ["%s", '{"kind": "List", "items": [%s]}'])
+def test_a_long_object_in_json_is_refused(around: str) -> None:
+    text = around % json.dumps({"kind": "Secret", "data": "a" * (16 << 20)})
+    assert refusal(text) == "it is too large; one object may have 16 MiB"
+
+
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("start", "item", "end"),
-    [
-        ("items:\n", "- {kind: Secret, data: %s}\n", "kind: List"),
-        (
-            '{"items": [',
-            '{"kind": "Secret", "data": "%s"},',
-            '{"kind": "Secret"}], "kind": "List"}',
-        ),
-    ],
-)
-def test_a_list_is_never_in_memory_as_a_whole(start: str, item: str, end: str) -> None:
-    chunks = chain([start.encode()], repeat((item % ("a" * 20_000)).encode(), 1000), [end.encode()])
+def test_an_object_with_too_many_values_is_refused() -> None:
+    found = refusal("a: [" + "b, " * 1_000_000)
+    assert found == "line 1: it is too large; one object may have 1,000,000 values"
+
+
+def peak_memory(start: str, item: str, end: str) -> int:
+    """Return the memory that it takes to read a List of 1,000 items."""
+    chunks = chain([start.encode()], repeat(item.encode(), 1000), [end.encode()])
     tracemalloc.start()
     try:
         ManifestReader().read("f", chunks)
-        _, peak = tracemalloc.get_traced_memory()
+        return tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
-    assert peak < 2_000_000
+
+
+@pytest.mark.slow
+def test_a_list_in_yaml_is_never_in_memory_as_a_whole() -> None:
+    item = f"- {{kind: Secret, data: {'a' * 20_000}}}\n"
+    assert peak_memory("items:\n", item, "kind: List") < 2_000_000
+
+
+@pytest.mark.slow
+def test_a_list_in_json_is_in_memory_only_as_text() -> None:
+    item = json.dumps({"kind": "Secret", "data": [{}] * 500}) + ","
+    peak = peak_memory('{"items": [', item, '{"kind": "Secret"}], "kind": "List"}')
+    assert peak < 1.5 * 1000 * len(item)

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from weftnet.policy.files.documents import FieldError
-from weftnet.policy.files.formats import quoted
+from weftnet.policy.files.documents import FieldError, quoted
 from weftnet.policy.files.schema import similar
 from weftnet.policy.rules import cluster_policy, network_policy
 

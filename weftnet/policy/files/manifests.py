@@ -1,14 +1,14 @@
 """Reads policies, and the objects that they refer to, from Kubernetes manifests. Sans-IO.
 
 Files are read as ``kubectl apply`` and the API server would read them. The same defaults apply, and
-of two objects with the same name the later one wins. Anything that they would refuse causes an
-error that names the line. Objects of irrelevant kinds are skipped, so a file may contain a whole
-application.
+of two objects with the same name the later one wins. An unknown field, a wrong type or a rule that
+nodes do not understand causes an error that names the line. The API server's other validation, as
+of names and labels, is not repeated here. Objects of irrelevant kinds are skipped, so a file may
+contain a whole application.
 """
 
 from __future__ import annotations
 
-import json
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
@@ -17,13 +17,12 @@ import msgspec
 
 from weftnet.base.errors import ConfigError
 from weftnet.policy.files import kinds, workloads
-from weftnet.policy.files.cluster_policies import read_cluster_policy
 from weftnet.policy.files.documents import Document, FieldError, Path
-from weftnet.policy.files.formats import check_dns_label, check_subdomain
 from weftnet.policy.files.json_reader import read_documents
-from weftnet.policy.files.metadata import Object, read_object
-from weftnet.policy.files.network_policies import read_network_policy
+from weftnet.policy.files.metadata import Object
+from weftnet.policy.files.policies import read_cluster_policy, read_network_policy
 from weftnet.policy.files.records import Key, Manifests, Record, Service
+from weftnet.policy.files.schema import decode
 from weftnet.policy.rules import cluster_policy, network_policy
 
 #: Maximum number of objects that are kept. The largest clusters have 150,000 pods.
@@ -46,16 +45,8 @@ class ManifestReader:
     """Collects objects from files on top of ``base``. ``namespace`` is the default namespace."""
 
     def __init__(self, namespace: str = "", base: Manifests | None = None) -> None:
-        """Start with the objects of ``base``, which is not changed.
-
-        Raises:
-            ConfigError: ``namespace`` is not a valid name.
-        """
+        """Start with the objects of ``base``, which is not changed."""
         self._namespace = namespace or _DEFAULT
-        try:
-            check_dns_label(self._namespace, ())
-        except FieldError as err:
-            raise ConfigError(f"--namespace: {err.reason}") from err
         base = base or Manifests()
         self._objects = dict(base.objects)
         self._defaulted = base.defaulted
@@ -70,11 +61,13 @@ class ManifestReader:
         Raises:
             ConfigError: an object cannot be read; the message names file, line and field.
         """
-        for document in _with_kinds(read_documents(file, chunks)):
-            try:
+        try:
+            for document in _with_kinds(read_documents(file, chunks)):
                 self._take(document, document.value, (), document.parent)
-            except RecursionError as err:
-                raise document.error((), "it is nested too deeply") from err
+        except RecursionError as err:
+            raise ConfigError(f"{file}: it is nested too deeply") from err
+        except MemoryError as err:
+            raise ConfigError(f"{file}: it is too large for the available memory") from err
 
     def note(self, text: str, place: Callable[[], ConfigError]) -> None:
         """Add the message of ``place()`` as a note. Repeats of ``text`` are only counted."""
@@ -130,7 +123,7 @@ class ManifestReader:
             return
         if not api_version:
             remark((), "it has no apiVersion, so kubectl would refuse it")
-        given = read_object(value)
+        given = decode(value, Object, ())
         key = self._identify(given)
         if kind in _POLICY_READERS:
             record: Record = _POLICY_READERS[kind](given, remark)
@@ -148,7 +141,7 @@ class ManifestReader:
             raise FieldError((), f"it is too large; the files may have {OBJECTS_MAX:,} objects")
 
     def _identify(self, given: Object) -> Key:
-        """Check an object's name, and fill in its namespace."""
+        """Return an object's key, and fill in its name and namespace."""
         meta, is_policy = given.metadata, given.kind in _POLICY_READERS
         if not meta.name and meta.generate_name and not is_policy:
             meta.name = meta.generate_name.rstrip("-.")
@@ -156,13 +149,9 @@ class ManifestReader:
             raise FieldError(
                 ("metadata",), f"the {'policy' if is_policy else given.kind} has no name"
             )
-        is_label = given.kind in ("Namespace", "Service")
-        (check_dns_label if is_label else check_subdomain)(meta.name, ("metadata", "name"))
         if given.kind in kinds.CLUSTER_SCOPED:
             meta.namespace = ""
-        elif meta.namespace:
-            check_dns_label(meta.namespace, ("metadata", "namespace"))
-        else:
+        elif not meta.namespace:
             meta.namespace = self._namespace
             self._defaulted += 1
         return Key(given.kind, meta.namespace, meta.name)
@@ -176,17 +165,14 @@ def _with_kinds(documents: Iterable[Document]) -> Iterator[Document]:
     waiting: list[Document] = []
     for each in documents:
         if each.parent is None:
-            for item in waiting:
-                value = json.loads(item.value)
-                yield msgspec.structs.replace(item, value=value, parent=each.value)
+            yield from (msgspec.structs.replace(item, parent=each.value) for item in waiting)
             waiting.clear()
         elif (
             isinstance(each.value, dict)
             and "kind" not in each.value
             and not each.parent.keys() >= {"apiVersion", "kind"}
         ):
-            # as JSON text, a waiting item takes a tenth of the memory
-            text = json.dumps(each.value, separators=(",", ":"))
-            waiting.append(msgspec.structs.replace(each, value=text, marked=lambda: None))
+            # PyYAML's nodes would take several times the memory of the value.
+            waiting.append(msgspec.structs.replace(each, node=lambda: None))
             continue
         yield each

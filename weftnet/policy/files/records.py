@@ -25,12 +25,10 @@ class Key(NamedTuple):
 class ManifestPod(KnownPod, frozen=True):
     """A Pod, or the pod template of a workload, which then has the workload's name.
 
-    ``replicas`` is None where the manifest does not fix the number. ``owner`` is the controller of
-    the object, as ``Kind/name``.
+    ``owner`` is the controller of the object, as ``Kind/name``.
     """
 
     kind: str = "Pod"
-    replicas: int | None = 1
     owner: str = ""
 
     @property

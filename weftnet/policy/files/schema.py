@@ -4,7 +4,7 @@ Their treatment of null is surprising, and is reproduced here:
 
 - A field or a label whose value is null is dropped. So ``matchLabels: {app: }`` selects everything.
 - A null item in a list becomes the empty value of its type. So a lone ``-`` below ``ingress`` is a
-  rule that allows everything. In a custom resource, a null item is an error instead.
+  rule that allows everything.
 
 Field names are case-sensitive.
 """
@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Callable, Collection
-from enum import Enum, auto
 from functools import cache
 from typing import Any, Final
 
@@ -42,24 +41,16 @@ _PYTHON: Final[dict[type, type]] = {
 _KNOWN_SHOWN_MAX: Final = 6
 
 
-class Schema(Enum):
-    """How much of an object a structure describes."""
-
-    #: The whole of a built-in object. Any other field is refused.
-    BUILT_IN = auto()
-    #: The whole of a custom resource. Null items in lists are refused too.
-    CUSTOM = auto()
-    #: Only some fields. Others are ignored, unless they differ from one of these only in case.
-    PARTIAL = auto()
-
-
-def decode[T](value: Any, kind: type[T], path: Path, schema: Schema = Schema.BUILT_IN) -> T:
+def decode[T](value: Any, kind: type[T], path: Path, *, partial: bool = False) -> T:
     """Convert the part of a document at ``path``.
+
+    With ``partial``, the structures describe only some fields. Others are then ignored, unless they
+    differ from one of these only in case.
 
     Raises:
         FieldError: a value has the wrong type, or a field is not known.
     """
-    return msgspec.convert(_checked(value, _type_info(kind), path, schema), kind)
+    return msgspec.convert(_checked(value, _type_info(kind), path, partial), kind)
 
 
 def similar(name: str, known: Collection[str]) -> str:
@@ -72,27 +63,29 @@ def similar(name: str, known: Collection[str]) -> str:
 _type_info: Final[Callable[[Any], inspect.Type]] = cache(inspect.type_info)
 
 
-def _checked(value: Any, wanted: inspect.Type, path: Path, schema: Schema) -> Any:
+def _checked(value: Any, wanted: inspect.Type, path: Path, partial: bool) -> Any:
     """Check a value's type, and return it without nulls and without ignored fields."""
     if isinstance(wanted, inspect.AnyType):
         return value
+    if type(value) is str and isinstance(wanted, inspect.StrType):  # the most frequent case
+        return _text(value)
     choices = wanted.types if isinstance(wanted, inspect.UnionType) else (wanted,)
     types = {_PYTHON[type(each)]: each for each in choices if type(each) in _PYTHON}
-    if value is None and (schema is not Schema.CUSTOM or not isinstance(path[-1], int)):
+    if value is None:
         value = next(iter(types))()
     if isinstance(value, float) and value.is_integer():
         value = int(value)  # kubectl sends 80.0 as 80
-    given = next((each for each in _NAMES if isinstance(value, each)), type(None))
+    given = type(value)
     match types.get(given):
         case None:
             raise FieldError(path, _wrong_type(given, types))
-        case inspect.StructType(fields=fields):
-            return _struct(value, {each.encode_name: each.type for each in fields}, path, schema)
+        case inspect.StructType(cls=kind):
+            return _struct(value, kind, path, partial)
         case inspect.ListType(item_type=item):
-            return [_checked(each, item, (*path, at), schema) for at, each in enumerate(value)]
+            return [_checked(each, item, (*path, at), partial) for at, each in enumerate(value)]
         case inspect.DictType(value_type=item):
             return {
-                _text(key): _checked(each, item, (*path, key), schema)
+                _text(key): _checked(each, item, (*path, key), partial)
                 for key, each in value.items()
                 if each is not None
             }
@@ -100,16 +93,21 @@ def _checked(value: Any, wanted: inspect.Type, path: Path, schema: Schema) -> An
             return _text(value) if given is str else value
 
 
-def _struct(
-    value: dict[str, Any], fields: dict[str, inspect.Type], path: Path, schema: Schema
-) -> dict[str, Any]:
+@cache
+def _fields(kind: type) -> tuple[dict[str, inspect.Type], dict[str, str]]:
+    """Return the types of a structure's fields by name, and these names by their lower case."""
+    fields = {each.encode_name: _type_info(each.type) for each in msgspec.structs.fields(kind)}
+    return fields, {name.lower(): name for name in fields}
+
+
+def _struct(value: dict[str, Any], kind: type, path: Path, partial: bool) -> dict[str, Any]:
     found = {}
-    by_lower = {name.lower(): name for name in fields}
+    fields, by_lower = _fields(kind)
     for name, each in value.items():
         if name in fields:
             if each is not None:
-                found[name] = _checked(each, fields[name], (*path, name), schema)
-        elif schema is not Schema.PARTIAL or name.lower() in by_lower:
+                found[name] = _checked(each, fields[name], (*path, name), partial)
+        elif not partial or name.lower() in by_lower:
             meant = by_lower.get(name.lower())
             if meant is None and len(fields) > _KNOWN_SHOWN_MAX:
                 meant = similar(name, fields)
@@ -119,11 +117,11 @@ def _struct(
 
 
 def _text(value: str) -> str:
-    """Replace unpaired surrogates, which JSON can express but UTF-8 cannot."""
-    return value if value.isascii() else value.encode(errors="replace").decode()
+    """Escape control characters, since names and labels are shown in a terminal and in SVG."""
+    return value if value.isprintable() else repr(value)[1:-1]
 
 
 def _wrong_type(given: type, wanted: Collection[type]) -> str:
     names = " or ".join(_NAMES[each] for each in wanted)
     quotes = "; write it in quotes" if names == "text" and given in (bool, int, float) else ""
-    return f"this is {_NAMES.get(given, 'empty')}, but it has to be {names}{quotes}"
+    return f"this is {_NAMES[given]}, but it has to be {names}{quotes}"

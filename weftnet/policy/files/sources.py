@@ -20,10 +20,10 @@ from typing import BinaryIO, Final, cast
 from urllib.parse import urlsplit
 
 from weftnet.base.errors import ConfigError
+from weftnet.policy.files.json_reader import CHUNK_LEN
 from weftnet.policy.files.kinds import KUSTOMIZATION
 from weftnet.policy.files.manifests import ManifestReader
 from weftnet.policy.files.records import Manifests
-from weftnet.policy.files.stream import CHUNK_LEN
 
 STDIN: Final = "-"
 FILE_LEN_MAX: Final = 4 << 30
@@ -47,7 +47,7 @@ def load_manifests(
     ``namespace`` is the default for objects without a namespace. ``base`` itself is not changed.
 
     Raises:
-        ConfigError: a file cannot be read, or Kubernetes would refuse it.
+        ConfigError: a file, or an object in it, cannot be read.
     """
     reader = ManifestReader(namespace, base)
     for given in paths:

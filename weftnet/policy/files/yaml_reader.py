@@ -1,260 +1,207 @@
-"""Reads YAML the way Kubernetes does, one object at a time. Sans-IO.
+"""Reads YAML with PyYAML, one object at a time, and with the scalars of Kubernetes. Sans-IO.
 
-libyaml parses the text, and this module builds the values from its events. PyYAML's own loader is
-unsuitable for two reasons. It holds a whole document in memory, and the export of a cluster is a
-single document. It also interprets scalars differently: for Kubernetes, ``y`` is true, ``1e3`` is a
-number, and ``=``, ``1:30`` and dates are text.
+``yaml.load`` is unsuitable for two reasons. It needs 40 times a document's size in memory, and the
+export of a cluster is a single document. It also interprets scalars differently: for Kubernetes,
+``y`` is true, ``1e3`` is a number, and ``=``, ``1:30`` and dates are text.
+
+libyaml decodes the bytes, as UTF-8 or, after a byte order mark, as UTF-16.
 
 Ref: go.yaml.in/yaml/v2, resolve.go and decode.go; sigs.k8s.io/yaml, yaml.go.
 """
 
 from __future__ import annotations
 
-import base64
+import math
 import re
-from collections.abc import Iterator
-from functools import lru_cache
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 import yaml
 from msgspec.structs import replace
-from yaml import AliasEvent, MappingEndEvent, MappingStartEvent, ScalarEvent, SequenceEndEvent
+from yaml import MappingNode, Node, ScalarNode
+from yaml.composer import Composer
+from yaml.constructor import SafeConstructor
+from yaml.cyaml import CParser
+from yaml.reader import ReaderError
+from yaml.resolver import BaseResolver
 
 from weftnet.base.errors import ConfigError
-from weftnet.policy.files.documents import Document, MarkedDict, MarkedList, Path
-from weftnet.policy.files.stream import TextStream
+from weftnet.policy.files.documents import Document, Path, check_length
 
-#: Maximum number of values in one object, and also in all anchors and aliases of one file.
+#: Maximum number of values in one object, and also in all aliases of one file.
 VALUES_MAX: Final = 1_000_000
 
-_Parser: Final = getattr(yaml, "CBaseLoader", yaml.BaseLoader)
-_WORDS: Final[dict[str, bool | None]] = {
-    spelling: value
-    for value, words in ((True, "y yes true on"), (False, "n no false off"), (None, "~ null"))
-    for word in words.split()
-    for spelling in (word, word.title(), word.upper())
-} | {"": None}
-_NUMBER_STARTS: Final = frozenset("+-.0123456789")
-_INTEGER: Final = re.compile(r"[-+]?(0[xX][0-9a-fA-F]+|0[oO][0-7]+|0[bB][01]+|[1-9][0-9]*)")
-_OCTAL: Final = re.compile(r"[-+]?0[0-7]*")
-_FLOAT: Final = re.compile(r"[-+]?(\.[0-9]+|[0-9]+(\.[0-9]*)?)([eE][-+]?[0-9]+)?")
-_NUMBER_LEN_MAX: Final = 300
 _TAG: Final = "tag:yaml.org,2002:"
-_TYPED: Final = frozenset(_TAG + each for each in ("int", "float", "bool", "null"))
-_MERGE: Final = "<<"
-_HEADER: Final = ("apiVersion", "kind")
-_CONTROL: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x84\x86-\x9f\ufffe\uffff]")
+_MERGE: Final = f"{_TAG}merge"
+_HEADER: Final = {"apiVersion", "kind"}
+#: The scalars without quotes that are not text: their type, their pattern, and its first letters.
+_SCALARS: Final = (
+    ("null", "~|null|Null|NULL|", ["", *"~nN"]),
+    ("bool", "[yYnN]|yes|Yes|YES|no|No|NO|on|On|ON|off|Off|OFF", "yYnNoO"),
+    ("bool", "true|True|TRUE|false|False|FALSE", "tTfF"),
+    ("int", "[-+]?0([xX][0-9a-fA-F]{1,16}|[oO][0-7]{1,22}|[bB][01]{1,64}|[0-7_]{0,22})", "-+0"),
+    ("int", "[-+]?[1-9][0-9_]{0,25}", "-+123456789"),
+    ("float", r"[-+]?(\.[0-9]+|[0-9][0-9_]*(\.[0-9_]*)?)([eE][-+]?[0-9]+)?", "-+.0123456789"),
+    ("merge", "<<", "<"),
+)
 
 
-def read_yaml(
-    stream: TextStream, head: str = "", line: int = 1, item: int = 0
-) -> Iterator[Document]:
-    """Yield the documents in the text ``head``, followed by the rest of the stream.
-
-    ``line`` is the line of the file at which ``head`` begins. If ``head`` continues a List,
-    ``item`` is the index of its first item.
+def read_yaml(file: str, chunks: Iterable[bytes]) -> Iterator[Document]:
+    """Yield the documents of a file, and the items of its Lists; empty documents are left out.
 
     Raises:
-        ConfigError: the text is not YAML, or is beyond a limit.
+        ConfigError: the bytes are not YAML, or are beyond a limit.
+        RecursionError: they are nested too deeply.
     """
-    source = _Source(stream, head, line)
     try:
-        yield from _Builder(source, stream, line).documents(item)
+        yield from _Loader(file, chunks).documents()
     except yaml.MarkedYAMLError as err:
-        at = line + err.problem_mark.line
-        reason = f"it is not valid YAML: {err.problem}"
-        text = source.line(at)
-        if "\t" in text[: len(text) - len(text.lstrip())]:
-            reason = "the line begins with a tab; indent it by spaces"
-        elif text.lstrip().startswith("{{"):
-            reason = "this is a template; give the output of `helm template`"
-        raise ConfigError(f"{stream.file}, line {at}: {reason}") from err
-    except yaml.YAMLError as err:
-        at = source.control_line()
-        raise ConfigError(f"{stream.file}, line {at}: it is not text, or not valid YAML") from err
+        line = err.problem_mark.line + 1
+        raise ConfigError(f"{file}, line {line}: it is not valid YAML: {err.problem}") from err
+    except ReaderError as err:
+        cause = f"{err.reason} (byte {err.position:,})"
+        raise ConfigError(f"{file}: it is not text in UTF-8: {cause}") from err
 
 
-class _Source:
-    """The parser's input, whose latest pieces are kept for error messages."""
+class _Loader(Composer, CParser, SafeConstructor, BaseResolver):  # type: ignore[misc]
+    """A loader that composes the outermost mapping itself, so that it can yield a List's items."""
 
-    def __init__(self, stream: TextStream, head: str, line: int) -> None:
-        self._stream = stream
-        self._head = head
-        self._before = self._latest = ""
-        self._first_line = line
+    bool_values = SafeConstructor.bool_values | {"y": True, "n": False}
 
-    def read(self, _size: int) -> str:
-        piece, self._head = self._head or self._stream.read(), ""
-        if piece:
-            self._first_line += self._before.count("\n")
-            self._before, self._latest = self._latest, piece
-        return piece
+    def __init__(self, file: str, chunks: Iterable[bytes]) -> None:
+        CParser.__init__(self, self)
+        Composer.__init__(self)
+        BaseResolver.__init__(self)
+        self._file = file
+        self._chunks = filter(None, chunks)
+        #: The size of the current object, in bytes and in values.
+        self._length = self._values = 0
+        self._aliased = 0
 
-    def line(self, number: int) -> str:
-        lines = (self._before + self._latest).split("\n")
-        at = number - self._first_line
-        return lines[at] if 0 <= at < len(lines) else ""
+    def read(self, _size: int) -> bytes:
+        """Return the next bytes to libyaml."""
+        chunk = next(self._chunks, b"")
+        self._length += len(chunk)
+        check_length(self._file, self._length)
+        return chunk
 
-    def control_line(self) -> int:
-        text = self._before + self._latest
-        found = _CONTROL.search(text)
-        return self._first_line + text.count("\n", 0, found.start() if found else len(text))
+    def documents(self) -> Iterator[Document]:
+        """Yield the documents up to the end of the file."""
+        while (event := self.peek_event()) is not None:
+            if isinstance(event, yaml.MappingStartEvent):
+                yield from self._objects()
+            elif not isinstance(event, yaml.NodeEvent):  # a document begins or ends
+                self.get_event()
+                self.anchors.clear()
+            elif (document := self._document(self.compose_node())).value is not None:
+                yield document
 
+    def compose_node(self, parent: Node | None = None, index: object = None) -> Node:
+        """Compose the next node, within the limits."""
+        event = self.peek_event()
+        self._values += 1
+        if self._values > VALUES_MAX:
+            raise self._error(event, f"it is too large; one object may have {VALUES_MAX:,} values")
+        if type(event) is not yaml.AliasEvent:
+            self.anchors.pop(event.anchor, None)  # PyYAML alone forbids to use a name again
+        elif (node := self.anchors.get(event.anchor)) is None or node.end_mark is None:
+            raise self._error(event, f"*{event.anchor[:64]} refers to no anchor that is complete")
+        else:
+            self._aliased += _size(node)
+            if self._aliased > VALUES_MAX:
+                raise self._error(event, f"it is too large; aliases may have {VALUES_MAX:,} values")
+        return super().compose_node(parent, index)
 
-class _Builder:
-    """Builds documents from the parser's events."""
-
-    def __init__(self, source: _Source, stream: TextStream, line: int) -> None:
-        self._next = _Parser(source).get_event
-        self._stream = stream
-        self._first_line = line
-        #: The name of an anchor → its value, and the number of values nested in it.
-        self._anchors: dict[str, tuple[Any, int]] = {}
-        self._values = 0
-        self._shared = 0
-
-    def documents(self, first_item: int) -> Iterator[Document]:
-        while (event := self._next()) is not None:
-            if not isinstance(event, yaml.NodeEvent):
-                self._anchors.clear()
-            elif isinstance(event, MappingStartEvent):
-                yield from self._objects(self._line(event), first_item)
-                first_item = 0
-            elif (value := self._value(event)) is not None:
-                yield self._document(value, self._line(event))
-
-    def _objects(self, line: int, first_item: int) -> Iterator[Document]:
-        """Yield the ``items`` of a top-level mapping one by one, and then the mapping itself."""
-        found, is_joined = _empty(), False
-        while type(event := self._next()) is not MappingEndEvent:
-            key = self._key(event)
-            if key in _HEADER and _is_complete(found):
+    def _objects(self) -> Iterator[Document]:
+        """Yield the ``items`` of the outermost mapping one by one, and then the mapping itself."""
+        node, is_joined = MappingNode(None, [], self.get_event().start_mark), False
+        #: The keys so far. Only those of the header have their values.
+        found: dict[str, Any] = {}
+        while not self.check_event(yaml.MappingEndEvent):
+            key = self.compose_node()
+            name = self._key(key)
+            if name in _HEADER and _is_complete(found):
                 # files that were concatenated without "---"
-                yield replace(self._document(found, line), is_joined=is_joined)
-                found, line, is_joined = _empty(), self._line(event), True
-            start = self._next()
-            if key == "items" and isinstance(start, yaml.SequenceStartEvent):
-                for number, item in enumerate(iter(self._next, None), first_item):
-                    if type(item) is SequenceEndEvent:
-                        break
-                    yield self._document(self._value(item), self._line(item), (key, number), found)
-                self._put(found, event, key, [])
+                yield replace(self._document(node), is_joined=is_joined)
+                node, is_joined, found = MappingNode(None, [], key.start_mark), True, {}
+            if name == "items" and self.check_event(yaml.SequenceStartEvent):
+                child = yaml.SequenceNode(None, [], self.get_event().start_mark)
+                yield from self._items(found)
             else:
-                self._put(found, event, key, self._value(start))
-        yield replace(self._document(found, line), is_joined=is_joined)
+                child = self.compose_node()
+            node.value.append((key, child))
+            found[name] = self._value(child) if name in _HEADER else None
+        self.get_event()
+        yield replace(self._document(node), is_joined=is_joined)
+
+    def _items(self, parent: dict[str, Any]) -> Iterator[Document]:
+        number = 0
+        while not self.check_event(yaml.SequenceEndEvent):
+            yield self._document(self.compose_node(), ("items", number), parent)
+            number += 1
+        self.get_event()
 
     def _document(
-        self, value: Any, line: int, path: Path = (), parent: MarkedDict | None = None
+        self, node: Node, path: Path = (), parent: dict[str, Any] | None = None
     ) -> Document:
-        self._values = 0
-        self._stream.end_object()
-        return Document(value, self._stream.file, line, lambda: value, path, parent)
+        self._length = self._values = 0
+        value, line = self._value(node), node.start_mark.line + 1
+        return Document(value, self._file, lambda: line, lambda: node, path, parent)
 
-    def _value(self, event: Any) -> Any:
-        kind, before = type(event), self._values
-        self._values += 1
-        if before > VALUES_MAX:
-            raise self._error(event, f"it is too large; one object may have {VALUES_MAX:,} values")
-        if kind is ScalarEvent:
-            value = event.value
-            if event.tag is not None:
-                value = self._tagged(event)
-            elif not event.style:
-                value = _resolve(value)
-        elif kind is MappingStartEvent:
-            value = _empty()
-            while type(key := self._next()) is not MappingEndEvent:
-                self._put(value, key, self._key(key), self._value(self._next()))
-        elif kind is AliasEvent:
-            return self._alias(event)
-        else:
-            value = MarkedList()
-            value.lines = []
-            while type(item := self._next()) is not SequenceEndEvent:
-                value.append(self._value(item))
-                value.lines.append(self._line(item))
-        if event.anchor is not None:
-            self._anchors[event.anchor] = value, self._share(event, self._values - before)
-        return value
-
-    def _key(self, event: Any) -> str:
-        key = self._value(event)
-        if type(key) is str:
-            return key
-        if isinstance(key, dict):
-            raise self._error(event, "a key is a mapping; if this is a template, render it first")
-        if key is None or isinstance(key, list):
-            raise self._error(event, "a key is not text")
-        return str(key).lower()
-
-    def _put(self, found: MarkedDict, event: Any, key: str, value: Any) -> None:
-        if key == _MERGE and not getattr(event, "style", True):
+    def _value(self, node: Node) -> Any:
+        """Convert a node to JSON's types. Unlike in PyYAML, ``<<`` overrides earlier keys."""
+        if type(node) is ScalarNode:
+            return node.value if node.tag == self.DEFAULT_SCALAR_TAG else self._scalar(node)
+        if type(node) is not MappingNode:
+            return [self._value(each) for each in node.value]
+        found: dict[str, Any] = {}
+        for key, child in node.value:
+            value = self._value(child)
+            if key.tag != _MERGE:
+                found[self._key(key)] = value
+                continue
             for each in reversed(value) if isinstance(value, list) else (value,):
-                if not isinstance(each, MarkedDict):
-                    raise self._error(event, "<< takes a mapping, or a list of mappings")
-                found.update(each)
-            return
-        if key in found.lines:
-            found.repeated = key
-        found[key] = value
-        found.lines[key] = event.start_mark.line + self._first_line
+                if not isinstance(each, dict):
+                    raise self._error(key, "<< takes a mapping, or a list of mappings")
+                found |= each
+        return found
 
-    def _tagged(self, event: Any) -> Any:
-        if event.tag != f"{_TAG}binary":
-            return _resolve(event.value) if event.tag in _TYPED else event.value
-        try:
-            return base64.b64decode(event.value).decode(errors="replace")
-        except ValueError as err:
-            raise self._error(event, "the value of !!binary is not base64") from err
+    def _scalar(self, node: ScalarNode) -> Any:
+        if node.tag == f"{_TAG}binary":
+            return self.construct_yaml_binary(node).decode(errors="replace")
+        if node.tag == _MERGE or not node.tag.startswith(_TAG):
+            return node.value
+        # An explicit tag need not fit its text, so the text decides.
+        tag = self.resolve(ScalarNode, node.value, (True, False))
+        if tag in (self.DEFAULT_SCALAR_TAG, _MERGE):
+            return node.value
+        value = self.yaml_constructors[tag](self, ScalarNode(tag, node.value.lower()))
+        # A commit's hash such as 12e4567 is text, since no float is that large.
+        return node.value if value in (math.inf, -math.inf) else value
 
-    def _alias(self, event: Any) -> Any:
-        if event.anchor not in self._anchors:
-            raise self._error(event, f"*{event.anchor[:64]} refers to no anchor that is complete")
-        value, size = self._anchors[event.anchor]
-        self._values += self._share(event, size)
-        return value
+    def _key(self, node: Node) -> str:
+        key = self._value(node)
+        if key is None or isinstance(key, list | dict):
+            raise self._error(node, "a key is not text; if this is a template, render it first")
+        return key if isinstance(key, str) else str(key).lower()
 
-    def _share(self, event: Any, size: int) -> int:
-        """Count an anchor's or alias's values, so that a short file cannot expand to a huge one."""
-        self._shared += size
-        if self._shared > VALUES_MAX:
-            raise self._error(event, f"it is too large; aliases may have {VALUES_MAX:,} values")
-        return size
-
-    def _line(self, event: Any) -> int:
-        return int(event.start_mark.line) + self._first_line
-
-    def _error(self, event: Any, reason: str) -> ConfigError:
-        return ConfigError(f"{self._stream.file}, line {self._line(event)}: {reason}")
+    def _error(self, place: Node | yaml.Event, reason: str) -> ConfigError:
+        return ConfigError(f"{self._file}, line {place.start_mark.line + 1}: {reason}")
 
 
-def _empty() -> MarkedDict:
-    found = MarkedDict()
-    found.lines, found.repeated = {}, None
-    return found
+for _name, _pattern, _first in _SCALARS:
+    _Loader.add_implicit_resolver(_TAG + _name, re.compile(rf"({_pattern})\Z"), _first)
 
 
-def _is_complete(found: MarkedDict) -> bool:
+def _is_complete(found: dict[str, Any]) -> bool:
     """Return whether a mapping already has the required fields of an object or a List."""
-    return found.keys() >= set(_HEADER) and ("metadata" in found or "items" in found)
+    return found.keys() >= _HEADER and ("metadata" in found or "items" in found)
 
 
-def _resolve(text: str) -> Any:
-    """Return the value of a scalar without quotes."""
-    if text[:1] in _NUMBER_STARTS and len(text) < _NUMBER_LEN_MAX:
-        return _number(text)
-    return _WORDS.get(text, text)
-
-
-@lru_cache(maxsize=1024)
-def _number(text: str) -> int | float | str:
-    digits = text if text[0] == "." else text.replace("_", "")
-    if _OCTAL.fullmatch(digits):
-        return int(digits, 8)
-    if _INTEGER.fullmatch(digits):
-        value = int(digits, 0)
-        if value.bit_length() <= 64:
-            return value
-    if _FLOAT.fullmatch(digits) and abs(number := float(digits)) != float("inf"):
-        return number
-    return text
+def _size(node: Node) -> int:
+    """Count the values that an alias of ``node`` stands for. Long text counts as several values."""
+    if type(node) is ScalarNode:
+        return 1 + len(node.value) // 100
+    if type(node) is MappingNode:
+        return 1 + sum(_size(key) + _size(value) for key, value in node.value)
+    return 1 + sum(map(_size, node.value))

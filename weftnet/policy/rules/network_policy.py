@@ -228,12 +228,14 @@ def _port(given: PolicyPort, path: str, errors: FieldErrors) -> Iterator[Port]:
         else:
             errors.add(f"{path}.endPort", "it needs a port, with which the range begins")
     elif isinstance(given.port, str):
-        if given.end_port is None and not given.port.isdecimal():
-            yield NamedPort(given.port, protocol)
-        elif given.end_port is None:
+        if given.port.isdecimal():
             errors.add(f"{path}.port", f'"{given.port}" is text; write the number without quotes')
-        else:
+        elif not any(map(str.isalpha, given.port)):
+            errors.add(f"{path}.port", f'"{given.port}" is no name; a range has port and endPort')
+        elif given.end_port is not None:
             errors.add(f"{path}.endPort", "a range begins with a number, not with a name")
+        else:
+            yield NamedPort(given.port, protocol)
     elif not is_port(given.port) or not is_port(given.end_port or given.port):
         errors.add(f"{path}.port", "ports are numbers from 1 to 65535")
     elif given.end_port is not None and given.end_port < given.port:
