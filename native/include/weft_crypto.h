@@ -30,9 +30,9 @@ enum { WN_CIPHER_NONE = 0, WN_CIPHER_SECRETBOX = 1, WN_CIPHER_GCM = 2 };
 /* ---- choice of cipher and implementation ---------------------------------------------------------- */
 /* Return 1 if this CPU runs the cipher fast enough to offer it. AES-256-GCM needs AES instructions. */
 int wn_cipher_offered(int cipher);
-/* Return the name of the implementation for this CPU, such as "avx512" or "openssl"; "" for an unknown cipher. */
+/* Return the name of the implementation for this CPU, such as "ipsec-mb" or "openssl"; "" for an unknown cipher. */
 const char *wn_cipher_backend(int cipher);
-/* With 1, use only the portable code of libsodium and OpenSSL, for comparison. With 0, use the fastest code. */
+/* With 1, use OpenSSL for AES-GCM even if IPsec-MB is there, for comparison. With 0, use the fastest code. */
 void wn_cipher_set_portable(int portable);
 
 /* ---- replay window (docs/protocol/sleeve.md#replay-window); memory is allocated as numbers are used ---- */

@@ -84,5 +84,5 @@ def test_keys_are_refused_with_a_reason() -> None:
 
 def test_backends_have_names() -> None:
     assert backend(Cipher.NONE) == ""
-    assert backend(Cipher.SECRETBOX) in ("avx512", "libsodium")
+    assert backend(Cipher.SECRETBOX) == "libsodium"
     assert backend(Cipher.GCM) in ("ipsec-mb", "openssl")

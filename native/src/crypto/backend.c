@@ -1,4 +1,4 @@
-/* backend.c - initialises the crypto libraries, and manages each batch's scratch memory for the ciphers. */
+/* backend.c - initialises the crypto libraries, and manages each batch's scratch memory for AES-GCM. */
 #include <sodium.h>
 #include <stdlib.h>
 
@@ -33,10 +33,6 @@ wn_scratch *wn_scratch_new(void)
     scratch->next = scratches;
     scratches = scratch;
     pthread_mutex_unlock(&scratches_lock);
-    EVP_MAC *poly = EVP_MAC_fetch(NULL, "POLY1305", NULL);
-    if (poly)
-        scratch->poly = EVP_MAC_CTX_new(poly); /* if NULL, libsodium's Poly1305 is used */
-    EVP_MAC_free(poly);
     scratch->gcm = EVP_CIPHER_CTX_new();
     if (!scratch->gcm) {
         wn_scratch_free(scratch);
@@ -55,7 +51,6 @@ void wn_scratch_free(wn_scratch *scratch)
         link = &(*link)->next;
     *link = scratch->next;
     pthread_mutex_unlock(&scratches_lock);
-    EVP_MAC_CTX_free(scratch->poly);
     EVP_CIPHER_CTX_free(scratch->gcm);
     sodium_memzero(scratch, sizeof *scratch);
     free(scratch);

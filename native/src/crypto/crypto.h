@@ -23,7 +23,7 @@
 #define WN_TAG_AT 14u
 #define WN_TAG_LEN 16u
 #define WN_BOX_AT 30u      /* offset of the records' ciphertext */
-#define WN_BATCH_BOXES 16u /* maximum number of datagrams that one call of a cipher processes */
+#define WN_BATCH_BOXES 16u /* maximum number of datagrams that are opened together */
 #define WN_DIALLER 0x80u   /* the role of the end that dialled; the other end has 0 */
 #define WN_SEQUENCE_END (1ull << WN_SEQUENCE_BITS)
 
@@ -48,22 +48,19 @@ typedef struct wn_gcm_key {
 #endif
 } wn_gcm_key;
 
-/* The memory that a batch needs to run the ciphers. It is allocated at first use; only the batch's thread uses it. */
+/* The memory that a batch needs to run AES-GCM. It is allocated at first use; only the batch's thread uses it. */
 struct wn_scratch {
-    EVP_MAC_CTX *poly;
     EVP_CIPHER_CTX *gcm; /* OpenSSL's context, whose current key is gcm_raw */
     uint8_t gcm_raw[WN_KEY_LEN];
     bool gcm_keyed;
     wn_gcm_key key;
-    uint8_t poly_keys[WN_BATCH_BOXES][32];
     const wn_datapath *user; /* atomic; the datapath whose subkeys may be in this memory; NULL: it has been wiped */
     wn_scratch *next;        /* the next element in the list of all scratch areas */
 };
 
-/* The keys of one direction, for secretbox and GCM. */
+/* The role and the GCM subkeys of one direction. */
 typedef struct wn_direction {
-    uint8_t role; /* WN_DIALLER if the sender dialled */
-    uint8_t salsa_key[WN_KEY_LEN];
+    uint8_t role;         /* WN_DIALLER if the sender dialled */
     wn_gcm_key gcm[2][2]; /* indexed by channel, and by the parity of the epoch */
 } wn_direction;
 
@@ -85,13 +82,10 @@ wn_scratch *wn_scratch_new(void);
 bool wn_crypto_init(void);
 bool wn_crypto_portable(void);
 
-/* secretbox.c: XSalsa20-Poly1305. The first 16 bytes of the nonce are the same for all datagrams of a direction. So
- * wn_secretbox_key runs HSalsa20 once to get `salsa_key`, and a datagram only needs Salsa20 with its field as nonce. */
-void wn_secretbox_key(uint8_t out[WN_KEY_LEN], const uint8_t key[WN_KEY_LEN], uint8_t role);
-void wn_secretbox_seal(wn_scratch *scratch, const uint8_t salsa_key[WN_KEY_LEN], wn_boxes *boxes);
-/* Verify the tags, and set good[]. The datagrams stay encrypted until wn_secretbox_decrypt decrypts the good ones. */
-void wn_secretbox_verify(wn_scratch *scratch, const uint8_t salsa_key[WN_KEY_LEN], wn_boxes *boxes);
-void wn_secretbox_decrypt(const uint8_t salsa_key[WN_KEY_LEN], wn_boxes *boxes);
+/* secretbox.c: XSalsa20-Poly1305. Seal the datagram of `len` bytes at `data`, whose field is already set. */
+void wn_secretbox_seal(const uint8_t key[WN_KEY_LEN], uint8_t role, uint8_t *data, uint32_t len);
+/* Open a datagram in place. Return false if it is not authentic; it then stays unchanged. */
+bool wn_secretbox_open(const uint8_t key[WN_KEY_LEN], uint8_t role, uint8_t *data, uint32_t len);
 
 /* gcm.c: AES-256-GCM. Derive the subkey for one direction, channel and epoch. */
 void wn_gcm_derive(wn_gcm_key *out, const uint8_t key[WN_KEY_LEN], uint8_t role, int df, uint64_t epoch);
@@ -102,19 +96,5 @@ bool wn_gcm_seal(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, uint8
 /* Open the boxes first..end-1 in place, and set their good[]. A datagram that is not authentic stays unchanged. */
 void wn_gcm_open(wn_scratch *scratch, const wn_gcm_key *key, uint8_t role, wn_boxes *boxes, uint32_t first,
                  uint32_t end);
-
-/* salsa_x86.c: computes 16 blocks of key stream at once, one in each lane. A lane XORs its 64 bytes into `dst`, but
- * only the bytes whose bit is set in `mask`. If `head` is not NULL, it receives the block's first 32 bytes. */
-typedef struct wn_salsa_lane {
-    const uint8_t *nonce; /* 8 bytes */
-    uint32_t counter;
-    uint8_t *dst;
-    uint64_t mask;
-    uint8_t *head;
-} wn_salsa_lane;
-#if defined(__x86_64__)
-#define WN_SALSA_X86 1
-void wn_salsa20_avx512(const uint8_t key[WN_KEY_LEN], const wn_salsa_lane lanes[16]);
-#endif
 
 #endif

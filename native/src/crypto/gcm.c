@@ -86,13 +86,7 @@ const char *wn_cipher_backend(int cipher)
 {
     if (cipher == WN_CIPHER_GCM)
         return backend();
-    if (cipher != WN_CIPHER_SECRETBOX)
-        return "";
-#if WN_SALSA_X86
-    if (!wn_crypto_portable() && __builtin_cpu_supports("avx512f") && __builtin_cpu_supports("avx512bw"))
-        return "avx512";
-#endif
-    return "libsodium";
+    return cipher == WN_CIPHER_SECRETBOX ? "libsodium" : "";
 }
 
 void wn_gcm_derive(wn_gcm_key *out, const uint8_t key[WN_KEY_LEN], uint8_t role, int df, uint64_t epoch)

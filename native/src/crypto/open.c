@@ -55,7 +55,7 @@ static void reject(const opener *o, uint8_t *state, const uint8_t *data, uint32_
         wn_count(o->dp, len < WN_BOX_AT ? WN_C_DROP_SHORT_DATAGRAM : WN_C_DROP_DECRYPT, 1);
 }
 
-/* Check the authentic datagrams against the replay window. Drop replays and clear their good[]; accept the others. */
+/* Check the authentic datagrams against the replay window. Drop replays, and accept the others. */
 static void check_window(opener *o, wn_session *session)
 {
     wn_boxes *boxes = &o->boxes;
@@ -65,7 +65,6 @@ static void check_window(opener *o, wn_session *session)
         if (!boxes->good[i])
             continue;
         if (!wn_window_accept(session->windows[channel_of(field)], sequence_of(field))) {
-            boxes->good[i] = 0;
             *o->state[i] = WN_OPEN_DROPPED;
             wn_count(o->dp, WN_C_DROP_REPLAY, 1);
         } else {
@@ -124,12 +123,11 @@ static void try_key(opener *o, wn_session *session)
     const int opened_before = o->opened;
     if (session->cipher == WN_CIPHER_GCM) {
         open_gcm(o, session);
-        check_window(o, session);
     } else {
-        wn_secretbox_verify(o->batch->scratch, session->rx.salsa_key, boxes);
-        check_window(o, session);
-        wn_secretbox_decrypt(session->rx.salsa_key, boxes);
+        for (uint32_t i = 0; i < boxes->n; i++)
+            boxes->good[i] = wn_secretbox_open(session->key, session->rx.role, boxes->data[i], boxes->len[i]);
     }
+    check_window(o, session);
     uint32_t left = 0;
     const bool are_all_open = (uint32_t)(o->opened - opened_before) == boxes->n;
     for (uint32_t i = 0; !are_all_open && i < boxes->n; i++) {

@@ -70,17 +70,11 @@ static void seal_by_secretbox(const sealer *s, const wn_session *session, const 
                               uint64_t sequence)
 {
     const struct iovec *iov = s->batch->iovs + msg->iov;
-    wn_boxes boxes = {.n = 0};
     for (uint32_t left = msg->len, len; left > 0; left -= len, out += len + WN_SEAL_LEN) {
         len = left < msg->gso_size ? left : msg->gso_size;
         put_head(out, iov, msg, sequence++);
         iov = gather(out + WN_BOX_AT, iov, len);
-        boxes.data[boxes.n] = out;
-        boxes.len[boxes.n++] = len + WN_SEAL_LEN;
-        if (boxes.n == WN_BATCH_BOXES || len == left) {
-            wn_secretbox_seal(s->scratch, session->tx.salsa_key, &boxes);
-            boxes.n = 0;
-        }
+        wn_secretbox_seal(session->key, session->tx.role, out, len + WN_SEAL_LEN);
     }
 }
 

@@ -20,8 +20,6 @@ static bool fill(wn_session *session, int cipher, const uint8_t key[WN_KEY_LEN],
     memcpy(session->key, key, WN_KEY_LEN);
     session->tx.role = outbound ? WN_DIALLER : 0;
     session->rx.role = outbound ? 0 : WN_DIALLER;
-    wn_secretbox_key(session->tx.salsa_key, key, session->tx.role);
-    wn_secretbox_key(session->rx.salsa_key, key, session->rx.role);
     session->windows[0] = wn_window_new();
     session->windows[1] = wn_window_new();
     return session->windows[0] && session->windows[1];
@@ -268,16 +266,10 @@ static int process_single(int cipher, const uint8_t key[32], uint8_t role, uint8
             boxes.good[0] = wn_gcm_seal(scratch, &scratch->key, role, data, boxes.len[0], data + WN_BOX_AT);
         else
             wn_gcm_open(scratch, &scratch->key, role, &boxes, 0, 1);
+    } else if (sealing) {
+        wn_secretbox_seal(key, role, data, boxes.len[0]);
     } else {
-        uint8_t salsa_key[WN_KEY_LEN];
-        wn_secretbox_key(salsa_key, key, role);
-        if (sealing) {
-            wn_secretbox_seal(scratch, salsa_key, &boxes);
-        } else {
-            wn_secretbox_verify(scratch, salsa_key, &boxes);
-            wn_secretbox_decrypt(salsa_key, &boxes);
-        }
-        sodium_memzero(salsa_key, sizeof salsa_key);
+        boxes.good[0] = wn_secretbox_open(key, role, data, boxes.len[0]);
     }
     wn_scratch_free(scratch);
     return boxes.good[0] ? WN_OK : WN_ERR_RANGE;

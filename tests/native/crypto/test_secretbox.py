@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -22,14 +21,6 @@ pytestmark = pytest.mark.native
 VECTORS: dict[str, Any] = json.loads(
     (Path(__file__).parents[2] / "vectors" / "sleeve_udp.json").read_text(encoding="utf-8")
 )
-
-
-@pytest.fixture(params=["fastest", "portable"], autouse=True, scope="module")
-def backend(request: pytest.FixtureRequest) -> Iterator[str]:
-    """Run each test with the wide-vector code, if this CPU has it, and with the portable code."""
-    lib.wn_cipher_set_portable(request.param == "portable")
-    yield request.param
-    lib.wn_cipher_set_portable(0)
 
 
 def nonce_of(field: int, *, dialled: bool) -> bytes:

@@ -154,7 +154,6 @@ int main(int argc, char **argv)
 {
     CHECK(argc == 2);
     alarm(120);
-    wn_cipher_set_portable(atoi(argv[1]) == WN_CIPHER_SECRETBOX); /* our vector code is very slow when instrumented */
     for (router *r = routers; r < routers + 2; r++)
         open_router(r);
     for (router *r = routers; r < routers + 2; r++) {
