@@ -43,7 +43,5 @@ def test_a_memory_file_keeps_what_is_written() -> None:
 
 @pytest.mark.slow
 def test_no_code_takes_these_calls_from_python() -> None:
-    """An assignment takes nothing: tests/releases.py supplies these calls to earlier releases."""
-    names = rb"(?:pidfd_|memfd_|MFD_|P_PIDFD)\w*+"
-    call = re.compile(rb"\b(?:os|signal)(?:\.| import .*)" + names + rb"(?! = )")
+    call = re.compile(rb"\b(?:os|signal)(?:\.| import .*)(?:pidfd_|memfd_|MFD_|P_PIDFD)")
     assert [path for path in tracked("*.py") if call.search(path.read_bytes())] == []

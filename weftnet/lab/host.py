@@ -42,17 +42,14 @@ _REPORT_LAG_S = 0.1
 def weft_argv() -> list[str]:
     """Return the command that starts ``weft``: the script next to this Python, or the module."""
     command = Path(sys.executable).with_name("weft")
-    return [str(command)] if command.exists() else [sys.executable, "-m", "weftnet.cli"]
+    return [str(command)] if command.exists() else [sys.executable, "-P", "-m", "weftnet.cli"]
 
 
 def weft_environment(code: Path | None = None) -> dict[str, str]:
     """Return this process's environment, with ``code`` (by default our own code) in PYTHONPATH."""
     root = code_directory() if code is None else str(code)
     inherited = os.environ.get("PYTHONPATH")
-    environ = {**os.environ, "PYTHONPATH": f"{root}:{inherited}" if inherited else root}
-    # Without PYTHONSAFEPATH, releases up to 0.4.0 would import their check of the fast path from
-    # the working directory.
-    return environ if code is None else environ | {"PYTHONSAFEPATH": "1"}
+    return {**os.environ, "PYTHONPATH": f"{root}:{inherited}" if inherited else root}
 
 
 def find_pids(netns: str, role: Role) -> list[int]:
