@@ -15,7 +15,7 @@ from typing import Final
 import msgspec
 
 from weftnet.base.names import PeerName
-from weftnet.contract.features import Feature
+from weftnet.contract.features import FIXED_IN_RECORD, Feature
 from weftnet.ipam import wire
 from weftnet.ipam.address import Range
 from weftnet.ipam.store import RingEntry
@@ -110,12 +110,11 @@ class PreparedMesh:
             self.uid(number),
             number=1,
             features=(
-                Feature.IPV6,
+                *FIXED_IN_RECORD,
                 Feature.PATHS,
                 Feature.THIN,
                 Feature.RING_DELTAS,
                 Feature.LEASES,
-                Feature.WITHDRAWALS,
             ),
             digests=True,
             addresses=(ipaddress.ip_address(self.addresses[number]).packed,),

@@ -47,10 +47,6 @@ class Feature(enum.StrEnum):
     #: The peer may be part of a thin mesh, in which each node connects to only a few others.
     #: Without it, the peer keeps all its connections, and the nodes of a thin mesh dial it.
     THIN = "WeftThin"
-    #: The peer's router accepts directed frames, which are ARP requests or multicast sent
-    #: only to the peers concerned. Without it, ARP requests and neighbour solicitations for the
-    #: peer's addresses are flooded.
-    FLOODS = "WeftFloods"
     #: The peer reads deltas of the IPAM ring. Without it, the peer gets the whole ring.
     RING_DELTAS = "WeftRing"
     #: The peer replicates the records of networks by name. Without it, the peer only forwards these
@@ -62,14 +58,19 @@ class Feature(enum.StrEnum):
     #: The peer allocates no address that a Kubernetes Lease assigns to a pod. Without it, a node
     #: also claims each leased address from the address's owner in the IPAM ring.
     LEASES = "WeftLeases"
-    #: Only a node of 0.6.0 reads it. Without it, that node's new pods wait for this peer.
-    WITHDRAWALS = "WeftWithdrawals"
     #: The peer disconnects a container whose address outside the range is in use elsewhere. Without
     #: it, a node does not yield such an address to the peer once it has announced it.
     DUPLICATES = "WeftDuplicates"
 
 
 #: The features that every node announces, and that only a node of 0.6.0 reads. Without them, such a
-#: node would use its fallbacks for Weave Net, and refuse relayed joins.
+#: node would use its fallbacks for Weave Net, delay the start of pods, and refuse relayed joins.
 FIXED_IN_MAP: Final = ("WeftOverlap", "WeftUpdates")
-FIXED_IN_RECORD: Final = ("WeftDetours", "WeftPing", "WeftSubnets", "WeftJoin")
+FIXED_IN_RECORD: Final = (
+    "WeftDetours",
+    "WeftFloods",
+    "WeftJoin",
+    "WeftPing",
+    "WeftSubnets",
+    "WeftWithdrawals",
+)

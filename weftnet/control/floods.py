@@ -22,7 +22,6 @@ from weftnet.base.log import kv
 from weftnet.base.names import NAME_LEN, PeerName
 from weftnet.base.reconciler import keep_running
 from weftnet.base.trigger import Trigger
-from weftnet.contract.features import Feature
 from weftnet.contract.floods import Receives
 from weftnet.contract.ipc import FloodSettings, FloodUpdate
 from weftnet.control.membership.mesh_service import MeshService
@@ -145,7 +144,6 @@ class FloodService:
         #: The settings and the table that the router has. Both are None while it floods everything.
         self._settings: FloodSettings | None = None
         self._receivers: Receivers | None = None
-        self._mesh.offer(Feature.FLOODS)
         mesh.signals.topology_changed.connect(lambda _: self._changed.set())
         mesh.signals.directory_changed.connect(self._directory_changed)
         host.lans_changed.connect(self._changed.set)

@@ -25,7 +25,6 @@ from weftnet.cni.plugin import Call
 from weftnet.cni.request import CniRequest
 from weftnet.cni.service import CniService
 from weftnet.contract.advice import if_gone
-from weftnet.contract.features import Feature
 from weftnet.contract.ipc import RouterReport
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.control import ControlPart
@@ -136,7 +135,6 @@ class KubeControl(MeshControl):
         super().__init__(options, resources)
         mesh, host = self.mesh, self.host
         mesh.node.describe(node=settings.node[:253])
-        mesh.node.offer(Feature.WITHDRAWALS)
         keys = self._members if isinstance(self._members, ClusterKeys) else None
         self._kube = KubeService(
             options,

@@ -535,6 +535,7 @@ async def test_a_node_announces_what_the_preceding_release_looks_for(tmp_path: P
     assert {"WeftEcho", "WeftOverlap", "WeftUpdates"} <= dict(mesh.options.features).keys()
     own = mesh.own_info()
     assert {"WeftDetours", "WeftPing", "WeftSubnets", "WeftJoin"} <= set(own.features)
+    assert {"WeftFloods", "WeftWithdrawals"} <= set(own.features)
     assert own.digests
     assert own.release
     member.store.close()

@@ -129,13 +129,13 @@ def test_features_are_listed_in_the_order_of_their_offers() -> None:
     net = SimulatedMesh()
     one, two = (host.mesh for host in _line(net, "nn"))
     one.describe(features=())
-    for feature in (Feature.PATHS, Feature.FLOODS, Feature.PATHS, Feature.THIN):
+    for feature in (Feature.PATHS, Feature.NETWORKS, Feature.PATHS, Feature.THIN):
         one.offer(feature)
-    one.offer(Feature.FLOODS, when=False)
+    one.offer(Feature.NETWORKS, when=False)
     one.offer(Feature.LEASES, when=False)
-    one.offer(Feature.FLOODS)
+    one.offer(Feature.NETWORKS)
     net.run(SETTLED_S)
-    assert two.peer_infos()[one.options.name].features == ("WeftPaths", "WeftThin", "WeftFloods")
+    assert two.peer_infos()[one.options.name].features == ("WeftPaths", "WeftThin", "WeftNetworks")
 
 
 def _lose_change(net: SimulatedMesh, host: SimulatedMeshHost, **fields: Any) -> None:
