@@ -82,7 +82,6 @@ from weftnet.ipam.mapping import (
     with_addresses,
 )
 from weftnet.ipam.options import AllocatorOptions
-from weftnet.ipam.owned_ranges import OwnedTokens
 from weftnet.ipam.report import state_of
 from weftnet.ipam.requests import Delete, Free, Lookup, Prime, Reassign
 from weftnet.ipam.ring.ring import RingError, ring_name
@@ -169,14 +168,12 @@ class IpamService:
         self.duplicates = self._allocator.duplicates
         #: Addresses in use, here and on other hosts, that their host does not own in the ring.
         self.outside = self._allocator.outside
-        stored = store.load()
         try:
-            self._allocator.restore(stored, in_use, time.monotonic(), on_bridge)
+            self._allocator.restore(store.load(), in_use, time.monotonic(), on_bridge)
         except RingError as err:
             raise ConfigError(
                 f"--db-prefix: the state file is damaged: {err}; move it away to start afresh"
             ) from err
-        self._owned = OwnedTokens(options.name, options.universe.range, stored.entries)
         #: Says which IPv4 and IPv6 addresses a container gets for an allocated address.
         self.plan = plan
         #: The range that all peers allocate from.
@@ -630,7 +627,7 @@ class IpamService:
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled. Signal the start after trying to commit the restored state."""
         await self._commit()
-        self.ranges_changed.emit(self._owned.ranges())
+        self.ranges_changed.emit(self._state.shown.owned)
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(keep_running, "watch address requests", self._watch_waits)
             task_status.started()
@@ -662,10 +659,11 @@ class IpamService:
                 raise
             else:
                 self.commits += 1
+                owned_before = self._state.shown.owned
                 self._allocator.committed()
                 self.committed.emit(change)
-                if self._owned.apply(change):
-                    self.ranges_changed.emit(self._owned.ranges())
+                if self._state.shown.owned != owned_before:
+                    self.ranges_changed.emit(self._state.shown.owned)
         self._publish()
         self._worked.notify_all()
 

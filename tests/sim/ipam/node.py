@@ -27,6 +27,7 @@ from weftnet.ipam.events import AnnounceOutside, Broadcast, Request, SendUnicast
 from weftnet.ipam.options import AllocatorOptions
 from weftnet.ipam.requests import Delete
 from weftnet.ipam.ring.delta import FORM
+from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.store import Allocation, IpamChange, RingEntry, StoredIpam
 
 if TYPE_CHECKING:
@@ -144,6 +145,8 @@ class SimulatedIpamNode:
         state.ring.check()
         assert state.ring.owned_joined(state.peer) == owned_ranges(state.space)
         whole: Range = state.universe
+        shown = Ring(whole, state.peer, state.shown.entries)
+        assert state.shown.owned == shown.owned_joined(state.peer)
         for index, entry in enumerate(state.ring.entries):
             if entry.peer == state.peer:
                 same = state.ring.seeds == self._division

@@ -43,10 +43,11 @@ FIXED_MAX: Final = 2048
 
 
 class Shown(msgspec.Struct, frozen=True):
-    """A ring as other peers may see it."""
+    """A ring as other peers may see it; ``owned`` are our ranges in it, adjacent ones joined."""
 
     entries: tuple[RingEntry, ...] = ()
     seeds: tuple[int, ...] = ()
+    owned: list[Range] = []
 
 
 class FixedAddresses:
@@ -146,8 +147,8 @@ class LocalState:
         ring = Ring(self.universe, self.peer, stored.entries, seeds)
         ring.check()
         self.ring = ring
-        self.shown = Shown(tuple(ring.entries), seeds)
-        for piece in ring.owned_joined(self.peer):
+        self.shown = Shown(tuple(ring.entries), seeds, ring.owned_joined(self.peer))
+        for piece in self.shown.owned:
             self.space.add(piece)
         if stored.fixed is None:
             # The state file has no list of fixed addresses. But claiming an address from another
@@ -412,6 +413,8 @@ class LocalState:
 
     def seal(self) -> IpamChange | None:
         """Begin a commit: return all changes since the last call, or None if there are none."""
+        # Most changes only update a free count, and need not search the whole ring for our ranges.
+        owned = self.ring.owned_joined(self.peer) if self._touched_all else self.shown.owned
         self._report_free()
         ring, dirty = self.ring, self.ring.dirty | self._owed_tokens
         entries: tuple[RingEntry, ...] = ()
@@ -450,7 +453,9 @@ class LocalState:
         if not self.cooldown.is_stored:
             change = msgspec.structs.replace(change, cooldown=tuple(self.cooldown.ranges))
             self.cooldown.is_stored = True
-        self._sealed = Shown(tuple(ring.entries), ring.seeds) if entries or seeds else self.shown
+        self._sealed = self.shown
+        if entries or seeds:
+            self._sealed = Shown(tuple(ring.entries), ring.seeds, owned)
         return change
 
     def commit(self) -> bool:
@@ -485,7 +490,7 @@ class LocalState:
         ]
         self._owed_tokens.update(entry.token for entry in foreign)
         entries = {entry.token: entry for entry in (*self.ring.entries, *foreign)}
-        self.shown = Shown(tuple(sorted(entries.values())), merged.seeds)
+        self.shown = Shown(tuple(sorted(entries.values())), merged.seeds, self.shown.owned)
         self._restore_ring()
         return bool(foreign)
 
