@@ -529,10 +529,10 @@ class IpamService:
             await anyio.sleep(EXPLAIN_AFTER_S)
             error = self._disk_error()
             slow = {request: self._callers[request] for request in before & self._callers.keys()}
-            for request in self._allocator.queue.waiting():
-                if request in slow and not slow[request].cause:
-                    (waiting,) = list_waiting(self._context, [request])
-                    slow[request].cause, who = waiting.cause, waiting.ident or "weft prime"
+            for queued in self._allocator.queue.waiting():
+                if queued in slow and not slow[queued].cause:
+                    (waiting,) = list_waiting(self._context, [queued])
+                    slow[queued].cause, who = waiting.cause, waiting.ident or "weft prime"
                     fields = kv(container=who, reason=f"waits for {waiting.cause}")
                     log.warning("no address yet", extra=fields)
             for request, caller in slow.items():

@@ -27,7 +27,7 @@ from weftnet.host.addresses import kernel
 from weftnet.ipam.idents import EXPOSE_IDENT
 from weftnet.ipam.service import IpamService
 from weftnet.linux.gratuitous_arp import ArpAnnouncer, announcement, announcing_socket
-from weftnet.linux.settings.ipv6 import ipv6_problem
+from weftnet.linux.settings.ipv6 import Problem, ipv6_problem
 from weftnet.state.store import SET_SETTING, StateStore
 
 log = logging.getLogger(__name__)
@@ -113,7 +113,7 @@ class Environment:
 
     # The kernel ----------------------------------------------------------------------------------
 
-    async def read_bridge(self) -> tuple[bridges.BridgeState | None, str | None]:
+    async def read_bridge(self) -> tuple[bridges.BridgeState | None, Problem | None]:
         """Return the node's bridge if it exists, and the reason why IPv6 is off if it is."""
         return await run_in_thread(bridges.read, self.own), ipv6_problem(self.own)
 
