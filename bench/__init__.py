@@ -1,5 +1,5 @@
 """Weftnet's benchmarks, from single C calls (micro) to whole nodes (system) and clusters.
 
-Each subpackage that measures something is a *part*. ``python -m bench`` runs the parts, and
-:mod:`bench.parts` lists them.
+``python -m bench`` runs the *parts* that :mod:`bench.parts` lists. A part is one or more
+*measurements*, each of which returns its :mod:`bench.figures`.
 """

@@ -20,9 +20,11 @@ from weftnet.base.version import VERSION
 
 ROOT = Path(__file__).resolve().parent.parent
 RESULTS = ROOT / "bench" / "results"
+#: The directory for compiled tools, and for state files that need a real disk.
+BUILD = ROOT / "build" / "bench"
 #: CPU load before the start above which results are doubtful.
 BUSY_PERCENT = 10.0
-#: The kernel may need so long to remove the namespaces of the previous part.
+#: The kernel may need so long to remove the namespaces of the previous measurement.
 _SETTLE_S = 10
 
 _SYSCTLS = (
@@ -97,7 +99,7 @@ def machine() -> dict[str, str | int]:
 
 
 class Run(msgspec.Struct, frozen=True):
-    """When and on what a part was measured. It is published, so it has no path or host name."""
+    """When and on what a measurement ran. It is published, so it has no path or host name."""
 
     began: datetime
     busy_before_percent: float

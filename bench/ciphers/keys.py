@@ -7,8 +7,8 @@ import time
 from typing import Final
 
 import anyio
-import msgspec
 
+from bench.figures import Figures, Rounds, at_least, at_most
 from bench.mesh import failover
 from bench.system import load
 from bench.system.load import LoadError, Pair
@@ -28,13 +28,6 @@ _BEFORE_S: Final = 8.0
 _AFTER_S: Final = 12.0
 
 
-class KeysResult(msgspec.Struct):
-    """The rounds: TCP by variant ("keys", "password"), and each revocation."""
-
-    tcp1_gbps: dict[str, list[float]]
-    revoke_ms: list[float]
-
-
 async def _start_pair(lab: Lab, first: Host, second: Host, *, keys: bool) -> Pair:
     password = None if keys else _PASSWORD
     await first.start_weft(peers=[], password=password)
@@ -50,13 +43,13 @@ async def _start_pair(lab: Lab, first: Host, second: Host, *, keys: bool) -> Pai
     return Pair("keys" if keys else "password", *ends)
 
 
-async def measure_tcp(settings: Settings) -> dict[str, list[float]]:
+async def _measure_tcp(settings: Settings) -> Rounds:
     """Return the goodput in Gbit/s of each round, by variant.
 
     Raises:
         WeftError: something in the lab does not work.
     """
-    rounds: dict[str, list[float]] = {}
+    rounds: Rounds = {}
     async with Lab(4, containers=0) as lab:
         pairs = [
             await _start_pair(lab, lab.hosts[0], lab.hosts[1], keys=True),
@@ -73,7 +66,7 @@ async def measure_tcp(settings: Settings) -> dict[str, list[float]]:
     return rounds
 
 
-async def measure_revocation() -> float:
+async def _measure_revocation() -> float:
     """Return the time in ms from the start of ``weft revoke`` to the host's last arriving frame.
 
     Raises:
@@ -98,13 +91,18 @@ async def measure_revocation() -> float:
         return 1000 * (max(each.last_arrival_at for each in flows) - begun)
 
 
-async def run() -> KeysResult:
-    """Measure with the default settings.
+async def run(settings: Settings | None = None, revocations: int = _REVOCATIONS) -> Figures:
+    """Measure both, by default with the settings of the environment.
 
     Raises:
         ConfigError: the user is not root, or a tool is missing.
         WeftError: something in the lab does not work.
     """
     preflight.check((*preflight.ALWAYS, "iperf3", "nft"))
-    tcp = await measure_tcp(Settings.from_environment())
-    return KeysResult(tcp, [await measure_revocation() for _ in range(_REVOCATIONS)])
+    figures, tcp = Figures(), await _measure_tcp(settings or Settings.from_environment())
+    text = "TCP, 1 stream, with host keys ÷ with a password"
+    figures.ratio("keys_tcp1_over_password", tcp["keys"], tcp["password"], text, at_least(0.95))
+    times = [await _measure_revocation() for _ in range(revocations)]
+    text = f"from weft revoke until no frame of that host arrives, {_NODES} nodes in a thin mesh"
+    figures.median("revoke_ms", times, text, at_most(3000), "0 ms")
+    return figures

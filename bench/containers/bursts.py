@@ -11,6 +11,7 @@ from typing import Final
 
 from bench.containers.plugins import Burst, PodNamespaces
 from bench.containers.runtime import start_node
+from bench.figures import Figures, at_least
 from bench.system import load
 from tests.lab.cgroups import confine
 from weftnet.base.errors import WeftError
@@ -34,7 +35,26 @@ def _limit_cpu(host: Host) -> None:
         raise WeftError(f"the node's CPU time cannot be limited by a cgroup: {err}") from err
 
 
-async def with_little_cpu(count: int = 250) -> Burst:
+async def measure(figures: Figures, build: Path, many: int = 250, few: int = 60) -> None:
+    """Measure a burst of ``many`` containers with little CPU, and one of ``few`` with a slow disk.
+
+    Raises:
+        WeftError: as the function of each burst.
+    """
+    for name, burst, condition in (
+        ("cpu", await _with_little_cpu(many), f"on {CORES} cores"),
+        ("disk", await _with_slow_disk(build, few), f"at {FLUSH_MS / 1000} s a flush"),
+    ):
+        text = f"share of {burst.calls} simultaneous ADDs that succeed, {condition}"
+        figures.put(f"burst_{name}_add_share", burst.share, text, form="0.000")
+        text = "until the last of them has ended"
+        figures.put(f"burst_{name}_s", burst.seconds, text, form="0.0 s")
+        figures.details[f"burst_{name}_errors"] = burst.errors
+    shares = ("burst_cpu_add_share", "burst_disk_add_share")
+    figures.lowest("burst_add_share", shares, "the worse of both shares", at_least(1))
+
+
+async def _with_little_cpu(count: int) -> Burst:
     """Add ``count`` containers to a node whose processes together may use ``CORES``.
 
     Raises:
@@ -47,7 +67,7 @@ async def with_little_cpu(count: int = 250) -> Burst:
             return await runtime.add_at_once(pods)
 
 
-async def with_slow_disk(build: Path, count: int = 60) -> Burst:
+async def _with_slow_disk(build: Path, count: int) -> Burst:
     """Add ``count`` containers to a node for which each flush takes ``FLUSH_MS``.
 
     Raises:

@@ -9,6 +9,7 @@ A host with few containers and a host with many are measured at the same time.
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
 from dataclasses import dataclass
@@ -16,10 +17,10 @@ from functools import partial
 from typing import Final
 
 import anyio
-import msgspec
 
 from bench.containers.plugins import PodNamespaces
 from bench.containers.runtime import CniCaller, start_node
+from bench.figures import Figures, Rounds, at_most
 from bench.system import load, usage
 from weftnet.base.errors import WeftError
 from weftnet.lab.host import Host, Role
@@ -55,26 +56,13 @@ class Schedule:
     lasting: Lives = Lives(rounds=3, per_round=1, life_s=38.5)
 
 
-class HostCost(msgspec.Struct):
+class _Meter:
     """The CPU time of one start and end beyond that of the idle node, by role and round."""
 
-    brief_ms: dict[str, list[float]] = msgspec.field(default_factory=dict)
-    lasting_ms: dict[str, list[float]] = msgspec.field(default_factory=dict)
-    idle_ms_per_s: dict[str, float] = msgspec.field(default_factory=dict)
-
-
-class Costs(msgspec.Struct):
-    """The costs on the host with ``FEW`` other containers, and on that with ``MANY``."""
-
-    few: HostCost
-    many: HostCost
-
-
-class _Meter:
-    """The measurements of one host, which are collected in ``cost``."""
-
     def __init__(self, host: Host, runtime: CniCaller, schedule: Schedule) -> None:
-        self.cost = HostCost()
+        self.brief_ms: Rounds = {}
+        self.lasting_ms: Rounds = {}
+        self.idle_ms_per_s: dict[str, float] = {}
         self._runtime = runtime
         self._schedule = schedule
         self._pids = {role: host.pids(role)[0] for role in ROLES}
@@ -84,11 +72,11 @@ class _Meter:
         schedule = self._schedule
         await anyio.sleep(schedule.settle_s + delay_s)
         idle_ms = await self._added_ms(partial(anyio.sleep, schedule.idle_s))
-        self.cost.idle_ms_per_s = {role: ms / schedule.idle_s for role, ms in idle_ms.items()}
-        await self._rounds(schedule.brief, self.cost.brief_ms)
-        await self._rounds(schedule.lasting, self.cost.lasting_ms)
+        self.idle_ms_per_s = {role: ms / schedule.idle_s for role, ms in idle_ms.items()}
+        await self._rounds(schedule.brief, self.brief_ms)
+        await self._rounds(schedule.lasting, self.lasting_ms)
 
-    async def _rounds(self, lives: Lives, into: dict[str, list[float]]) -> None:
+    async def _rounds(self, lives: Lives, into: Rounds) -> None:
         for _ in range(lives.rounds):
             used_ms = await self._added_ms(partial(self._start_and_end, lives))
             load.add_round(into, {role: ms / lives.per_round for role, ms in used_ms.items()})
@@ -108,7 +96,7 @@ class _Meter:
         """Return each role's CPU time during ``work``, less the idle node's once that is known."""
         begun_s, before_ms = anyio.current_time(), self._cpu_ms()
         await work()
-        took_s, idle = anyio.current_time() - begun_s, self.cost.idle_ms_per_s
+        took_s, idle = anyio.current_time() - begun_s, self.idle_ms_per_s
         return {
             role: ms - before_ms[role] - idle.get(role, 0.0) * took_s
             for role, ms in self._cpu_ms().items()
@@ -118,7 +106,7 @@ class _Meter:
         return {role: usage.cpu_with_children_ns(pid) / 1e6 for role, pid in self._pids.items()}
 
 
-async def measure(schedule: Schedule) -> Costs:
+async def measure(figures: Figures, schedule: Schedule) -> None:
     """Build the lab, measure both hosts, and remove the lab.
 
     Raises:
@@ -139,4 +127,44 @@ async def measure(schedule: Schedule) -> Costs:
                 tasks.start_soon(meter.run, place * schedule.pause_s / 2)
         if any(known - set(host.ports()) for host, known in zip(lab.hosts, ports, strict=True)):
             raise WeftError("a host has lost containers during the measurement")
-    return Costs(*(meter.cost for meter in meters))
+    few, many = meters
+    state(figures, (few.brief_ms, many.brief_ms), (few.lasting_ms, many.lasting_ms))
+    figures.details["idle_ms_per_s"] = [few.idle_ms_per_s, many.idle_ms_per_s]
+
+
+def state(figures: Figures, brief: tuple[Rounds, Rounds], lasting: tuple[Rounds, Rounds]) -> None:
+    """State the CPU time on the host with few and on that with many containers, and its ratio.
+
+    These are means, since a node's periodic work falls unevenly on the rounds.
+    """
+    for name, hosts, roles, ratio_text in (
+        ("attach", brief, ROLES, f"among {MANY} containers ÷ among {FEW}"),
+        ("attach_router", brief, ["router"], "that ratio for the router alone"),
+        ("attach_control", brief, ["control"], "that ratio for control alone"),
+        (
+            "attach_lasting",
+            lasting,
+            ROLES,
+            "that ratio for both, if the container runs for 38 s without traffic",
+        ),
+        ("attach_lasting_router", lasting, ["router"], ""),
+        ("attach_lasting_control", lasting, ["control"], ""),
+    ):
+        is_main = name == "attach"
+        few, many = (
+            [sum(one) for one in zip(*(host[role] for role in roles), strict=True)]
+            for host in hosts
+        )
+        for count, rounds, text in (
+            (FEW, few, f"CPU of router and control for one start and end, among {FEW} containers"),
+            (MANY, many, f"the same among {MANY} containers"),
+        ):
+            key, mean = f"{name}_cpu_{count}_ms", statistics.mean(rounds)
+            figures.put(key, mean, text if is_main else "", form="0 ms", rounds=rounds)
+        figures.put(
+            f"{name}_cpu_{MANY}_over_{FEW}",
+            sum(many) / sum(few),
+            ratio_text,
+            at_most(1.5) if is_main else None,
+            rounds=[one / other for one, other in zip(many, few, strict=True)],
+        )

@@ -12,15 +12,14 @@ from datetime import datetime
 from typing import Final
 
 import anyio
-import msgspec
 
+from bench.figures import Figures, Rounds, at_most
 from tests.runtimes.docker import IMAGE, Docker, missing, start_dockers
 from tests.runtimes.docker_driver import until_network
 from weftnet.base.errors import WeftError
 from weftnet.lab.lab import Lab
 
-RUNS: Final = 15
-RESTARTS: Final = 15
+ROUNDS: Final = 15
 _PORT: Final = 9000
 _TIMEOUT_S: Final = 30.0
 _SO_TIMESTAMPNS: Final = 35
@@ -34,19 +33,7 @@ nslookup -type=a ready. "$0" & exec sleep 999
 """
 
 
-class DockerResult(msgspec.Struct):
-    """Times in milliseconds.
-
-    ``run_ms`` has those of ``docker run`` by network. The others end when a restarted container has
-    its network, and begin at the command and at the container's start.
-    """
-
-    run_ms: dict[str, list[float]]
-    reattach_ms: list[float]
-    after_start_ms: list[float]
-
-
-async def run() -> DockerResult:
+async def run(rounds: int = ROUNDS) -> Figures:
     """Run the whole benchmark as root.
 
     Raises:
@@ -57,25 +44,38 @@ async def run() -> DockerResult:
     async with Lab(1, containers=0) as lab:
         (docker,) = await start_dockers(*lab.hosts)
         await lab.start_weft(mesh=True)
-        return DockerResult(await _runs(docker), *await _restarts(docker))
+        figures = Figures()
+        await _runs(figures, docker, rounds)
+        await _restarts(figures, docker, rounds)
+    return figures
 
 
-async def _runs(docker: Docker) -> dict[str, list[float]]:
+async def _runs(figures: Figures, docker: Docker, rounds: int) -> None:
     """Run a container that does nothing on each network in turn; the first round is not counted."""
     await until_network(docker)
     await docker("network", "create", "user-bridge")
     await docker("network", "create", "--driver=weave", "--ipam-driver=weave", "named")
-    times: dict[str, list[float]] = {"named": [], "weave": [], "user-bridge": []}
-    for _ in range(RUNS + 1):
+    times: Rounds = {"named": [], "weave": [], "user-bridge": []}
+    for _ in range(rounds + 1):
         for network, found in times.items():
             await anyio.sleep(0.2)  # the kernel finishes the previous namespace
             began = time.monotonic()
             await docker("run", "--rm", f"--net={network}", IMAGE, "true")
             found.append(1000 * (time.monotonic() - began))
-    return {network: found[1:] for network, found in times.items()}
+    named, weave, bridge = (found[1:] for found in times.values())
+    figures.median("docker_run_ms", weave)
+    figures.median(
+        "docker_run_over_user_bridge",
+        [one / other for one, other in zip(named, bridge, strict=True)],
+        "docker run --rm on a named network ÷ the same on a user-defined bridge",
+        at_most(1.25),
+    )
+    ratios = [one / other for one, other in zip(weave, bridge, strict=True)]
+    figures.median("docker_run_weave_over_user_bridge", ratios, "the same with --net=weave")
 
 
-async def _restarts(docker: Docker) -> tuple[list[float], list[float]]:
+async def _restarts(figures: Figures, docker: Docker, rounds: int) -> None:
+    """Measure until a restarted container has its network: from the command, and from its start."""
     host = docker.host
     (gateway,) = await host.expose()
     from_command, from_start = [], []
@@ -85,7 +85,7 @@ async def _restarts(docker: Docker) -> tuple[list[float], list[float]]:
         await docker("run", "-d", "--name=web1", IMAGE, "sh", "-c", _REPORT, f"{gateway}:{_PORT}")
         await host.attach_guest("web1", ())
         await _arrival(sock, 0.0)
-        for _ in range(RESTARTS):
+        for _ in range(rounds):
             await anyio.sleep(0.5)  # the kernel and the node finish the previous round
             began = time.time()
             await docker("restart", "-t", "0", "web1")
@@ -95,7 +95,9 @@ async def _restarts(docker: Docker) -> tuple[list[float], list[float]]:
             from_command.append(1000 * (arrived - began))
             from_start.append(1000 * (arrived - started))
         await docker("rm", "-f", "web1")
-    return from_command, from_start
+    text = "from docker restart until an attached container has its network"
+    figures.median("reattach_ms", from_command, text, at_most(500), "0 ms")
+    figures.median("reattach_after_start_ms", from_start)
 
 
 async def _arrival(sock: socket.socket, after: float) -> float:

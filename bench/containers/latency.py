@@ -16,6 +16,7 @@ from __future__ import annotations
 import ctypes
 import json
 import os
+import statistics
 import subprocess
 import sys
 import tempfile
@@ -29,9 +30,9 @@ from pathlib import Path
 from typing import Any, Final
 
 import httpx
-import msgspec
 
 from bench import environment
+from bench.figures import Figures, at_most
 from weftnet.base.errors import WeftError
 
 PLUGINS: Final = Path("/usr/lib/cni")
@@ -43,14 +44,7 @@ _CLONE_NEWNET: Final = 0x40000000
 _libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
-class Times(msgspec.Struct):
-    """The times in milliseconds, by method and then by round."""
-
-    ways: dict[str, list[list[float]]]
-    detach: list[list[float]]
-
-
-def measure(build: Path, rounds: int = 5, count: int = 30) -> Times:
+def measure(figures: Figures, build: Path, rounds: int = 5, count: int = 30) -> None:
     """Measure all methods as root, with state files in a temporary directory of ``build``.
 
     Raises:
@@ -61,7 +55,22 @@ def measure(build: Path, rounds: int = 5, count: int = 30) -> Times:
         tempfile.TemporaryDirectory(dir=build) as directory,
         ThreadPoolExecutor(1, initializer=_new_namespace) as host,
     ):
-        return host.submit(_measure, Path(directory), rounds, count).result()
+        state(figures, host.submit(_measure, Path(directory), rounds, count).result())
+
+
+def state(figures: Figures, times: dict[str, list[list[float]]]) -> None:
+    """State the figures of single calls, which are by method or "detach", and then by round."""
+    medians = {name: list(map(statistics.median, rounds)) for name, rounds in times.items()}
+    calls = {name: sorted(ms for one in rounds for ms in one) for name, rounds in times.items()}
+    ours, text = calls["weft"], "a container attached, daemon warm"
+    median, target = statistics.median(ours), at_most(60, aim=25)
+    figures.put("attach_median_ms", median, text, target, "0.0 ms", rounds=medians["weft"])
+    figures.put("attach_p99_ms", ours[len(ours) * 99 // 100])
+    figures.put("detach_median_ms", statistics.median(calls["detach"]), rounds=medians["detach"])
+    for name, key in (("ip", "ip"), ("bridge", "bridge_plugin")):
+        if name in times:
+            figures.put(f"attach_{key}_ms", statistics.median(calls[name]), rounds=medians[name])
+            figures.ratio(f"attach_over_{key}", medians["weft"], medians[name])
 
 
 def _new_namespace() -> None:
@@ -69,7 +78,7 @@ def _new_namespace() -> None:
         raise WeftError("a network namespace cannot be made; run as root")
 
 
-def _measure(directory: Path, rounds: int, count: int) -> Times:
+def _measure(directory: Path, rounds: int, count: int) -> dict[str, list[list[float]]]:
     _ip(
         "link set lo up",
         f"link add {_BRIDGE} type bridge mcast_snooping 0",
@@ -80,16 +89,16 @@ def _measure(directory: Path, rounds: int, count: int) -> Times:
         ways: list[_Method] = [_Weft(client), _ByHand()]
         if all((PLUGINS / name).exists() for name in ("bridge", "host-local")):
             ways.append(_Plugin(directory))
-        result = Times({method.name: [] for method in ways}, [])
+        times: dict[str, list[list[float]]] = {}
         for method in ways:
             _round(method, 3)  # warm
         for _ in range(rounds):
             for method in ways:
                 attach, detach = _round(method, count)
-                result.ways[method.name].append(attach)
+                times.setdefault(method.name, []).append(attach)
                 if method.name == "weft":
-                    result.detach.append(detach)
-    return result
+                    times.setdefault("detach", []).append(detach)
+    return times
 
 
 class _Method(ABC):

@@ -8,13 +8,13 @@ that its pods get both IPv4 and IPv6 addresses.
 from __future__ import annotations
 
 import shutil
+import statistics
 import tempfile
 from pathlib import Path
 from typing import Any, Final
 
-import msgspec
-
 from bench.containers.plugins import Caller, CniNetwork, PodNamespaces
+from bench.figures import Figures, at_most
 from weftnet.base.errors import WeftError
 from weftnet.cni.stub.build import TARGET as STUB
 from weftnet.lab.lab import Lab
@@ -26,20 +26,7 @@ CALLS: Final = 40
 MANY: Final = 200
 
 
-class StartupResult(msgspec.Struct):
-    """The seconds of single calls, by round."""
-
-    stub: list[list[float]]
-    add: list[list[float]]
-    bridge: list[list[float]]
-    host_local: list[list[float]]
-    reference_host_local: list[list[float]]
-    many_s: float
-    many: int
-    add_dual: list[list[float]] = []
-
-
-async def run(rounds: int = ROUNDS, calls: int = CALLS, many: int = MANY) -> StartupResult:
+async def run(rounds: int = ROUNDS, calls: int = CALLS, many: int = MANY) -> Figures:
     """Run the whole benchmark in a lab of two hosts that are not connected.
 
     Raises:
@@ -59,15 +46,37 @@ async def run(rounds: int = ROUNDS, calls: int = CALLS, many: int = MANY) -> Sta
                 PodNamespaces(many) as others,
             ):
                 networks = _networks(directory, host.run_path, dual.run_path)
-                result = StartupResult([], [], [], [], [], 0.0, many)
-                _turns(result, caller, networks, one.path(0), rounds, calls)
+                figures = evaluate(_turns(caller, networks, one.path(0), rounds, calls))
                 burst = caller.at_once(networks["weave"], others, directory)
                 if burst.errors:
                     raise WeftError(f"ADD of many: {burst.errors[0]}")
-                result.many_s = burst.seconds
+                text = f"{many} pods added at once, to the last response"
+                figures.put(f"add_{many}_s", burst.seconds, text, at_most(12, aim=4), "0.0 s")
                 for number in range(many):
                     caller.call("DEL", networks["weave"], f"many{number}")
-    return result
+    return figures
+
+
+def evaluate(rounds: list[dict[str, list[float]]]) -> Figures:
+    """Return the figures of the seconds of single calls. A round's value is its median call."""
+    figures = Figures()
+    ms = {name: [statistics.median(each[name]) * 1e3 for each in rounds] for name in rounds[0]}
+    text = "the CNI executable alone, from spawn to exit"
+    figures.median("stub_ms", ms["stub"], text, at_most(5, aim=2), "0.00 ms")
+    figures.median("add_median_ms", ms["weave"], "CNI ADD, median", at_most(40, aim=15), "0.0 ms")
+    calls = sorted(seconds for each in rounds for seconds in each["weave"])
+    p99_ms = calls[int(len(calls) * 0.99) - 1] * 1e3
+    figures.put("add_p99_ms", p99_ms, "CNI ADD, 99th percentile", at_most(120, aim=40), "0.0 ms")
+    text = "CNI ADD ÷ the reference plugins bridge + host-local"
+    figures.ratio("add_over_bridge", ms["weave"], ms["bridge"], text, at_most(4, aim=1.5))
+    text = "CNI ADD with both families ÷ with IPv4"
+    figures.ratio("add_dual_over_single", ms["dual"], ms["weave"], text, at_most(1.3))
+    text = "host-local ADD ÷ the reference plugin's"
+    figures.ratio("hostlocal_over_reference", ms["ours"], ms["theirs"], text, at_most(3, aim=1))
+    figures.median("bridge_add_median_ms", ms["bridge"])
+    figures.median("hostlocal_add_median_ms", ms["ours"])
+    figures.median("reference_hostlocal_add_median_ms", ms["theirs"])
+    return figures
 
 
 def _networks(directory: Path, node: Path, dual: Path) -> dict[str, CniNetwork]:
@@ -107,13 +116,10 @@ def _networks(directory: Path, node: Path, dual: Path) -> dict[str, CniNetwork]:
 
 
 def _turns(
-    result: StartupResult,
-    caller: Caller,
-    networks: dict[str, CniNetwork],
-    pod: str,
-    rounds: int,
-    calls: int,
-) -> None:
+    caller: Caller, networks: dict[str, CniNetwork], pod: str, rounds: int, calls: int
+) -> list[dict[str, list[float]]]:
+    """Return for each round the seconds of single calls, by network."""
+    found = []
     for network in networks.values():  # the first call does extra work
         caller.call("ADD", network, "warm", pod)
         caller.call("DEL", network, "warm", pod)
@@ -125,9 +131,5 @@ def _turns(
             for name, network in networks.items():
                 times[name].append(caller.call("ADD", network, container, pod))
                 caller.call("DEL", network, container, pod)
-        result.stub.append(times["stub"])
-        result.add.append(times["weave"])
-        result.add_dual.append(times["dual"])
-        result.bridge.append(times["bridge"])
-        result.host_local.append(times["ours"])
-        result.reference_host_local.append(times["theirs"])
+        found.append(times)
+    return found

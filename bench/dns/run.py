@@ -20,7 +20,9 @@ import msgspec
 
 from bench import environment
 from bench.dns.table import Merged, write_messages
-from bench.system.load import build_tool
+from bench.environment import BUILD
+from bench.figures import Figures, Rounds, at_least, at_most
+from bench.system.load import add_round, build_tool
 from weftnet.base.errors import WeftError
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -46,25 +48,16 @@ class DnsLoad(msgspec.Struct, frozen=True):
     p99_us: float
 
 
-class DnsResult(msgspec.Struct):
-    """All measurements by server (``weft``, ``dnsmasq``), then by round."""
-
-    rate: dict[str, list[DnsLoad]]
-    local: dict[str, list[DnsLoad]]
-    forward: dict[str, list[DnsLoad]]
-    merged: list[Merged]
-
-
-async def run(build: Path, rounds: int = 5, seconds: float = 1.0) -> DnsResult:
+async def run(rounds: int = 5, seconds: float = 1.0) -> Figures:
     """Run the whole benchmark.
 
     Raises:
         WeftError: something could not be measured.
     """
-    tool = build_tool("dns_load", build)
+    tool = build_tool("dns_load", BUILD)
     names = ("weft", "dnsmasq")
-    rate, local, forward = ({name: list[DnsLoad]() for name in names} for _ in range(3))
-    result = DnsResult(rate, local, forward, [])
+    rates: Rounds = {}
+    waits_us: dict[str, Rounds] = {"local": {}, "forward": {}}
     async with Lab(1, containers=0) as lab:
         (host,) = lab.hosts
         (host.run_path / "resolv.conf").write_text(f"nameserver {UPSTREAM}\n")
@@ -78,18 +71,30 @@ async def run(build: Path, rounds: int = 5, seconds: float = 1.0) -> DnsResult:
         for address in (*servers.values(), UPSTREAM):
             await _until_answered(host, tool, address)
         for number in range(rounds):
+            print(f"  round {number + 1} of {rounds}", flush=True)
             for name in names[:: -1 if number % 2 else 1]:
                 ask = (host, tool, servers[name], seconds)
-                rate[name].append(await _load(*ask, _NAME, CALLERS))
-                local[name].append(await _load(*ask, _NAME, 1, PAUSE_US))
-                forward[name].append(await _load(*ask, _FOREIGN, 1, PAUSE_US))
-                print(
-                    f"  {name}: {rate[name][-1].per_second:.0f} answers/s, "
-                    f"{local[name][-1].median_us:.0f} µs, {forward[name][-1].median_us:.0f} µs",
-                    flush=True,
-                )
-    result.merged = [await anyio.to_thread.run_sync(_merged) for _ in range(3)]
-    return result
+                add_round(rates, {name: (await _load(*ask, _NAME, CALLERS)).per_second})
+                for kind, query in (("local", _NAME), ("forward", _FOREIGN)):
+                    found = await _load(*ask, query, 1, PAUSE_US)
+                    add_round(waits_us[kind], {name: found.median_us})
+    figures = Figures()
+    text = f"DNS responses/s for a container's name, {CALLERS} queries at once ÷ dnsmasq"
+    figures.ratio("dns_local_over_dnsmasq", rates["weft"], rates["dnsmasq"], text, at_least(0.3))
+    figures.medians("dns_local_{}_per_s", rates)
+    for kind, text in (
+        ("local", "time to a DNS response for a container's name − dnsmasq's"),
+        ("forward", "time to a forwarded DNS response − dnsmasq's"),
+    ):
+        sides = waits_us[kind]["weft"], waits_us[kind]["dnsmasq"]
+        figures.difference(f"dns_{kind}_added_us", *sides, text, at_most(300), "0 µs")
+        figures.medians(f"dns_{kind}_{{}}_us", waits_us[kind])
+    merged = [await anyio.to_thread.run_sync(_merged) for _ in range(3)]
+    text = "peak memory while 100,000 names are merged"
+    figures.put("dns_rss_mb", max(each.rss_mb for each in merged), text, at_most(150), "0 MB")
+    text = "100,000 names of 100 hosts, decoded and merged"
+    figures.median("dns_merge_s", [each.seconds for each in merged], text, at_most(2), "0.00 s")
+    return figures
 
 
 def _dnsmasq(address: str, *options: str) -> Sequence[str]:

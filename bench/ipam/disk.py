@@ -13,25 +13,20 @@ from contextlib import closing
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
 SECONDS: Final = 1.0
 _PAGE: Final = b"x" * 4096
 
 
-class DiskRates(msgspec.Struct, frozen=True):
-    """The transactions of one row per second, and the writes of a page with ``fdatasync``."""
+def measure(directory: Path, seconds: float = SECONDS) -> dict[str, float]:
+    """Return the transactions of one row, and the writes of a page with ``fdatasync``, per second.
 
-    commits_per_s: float
-    syncs_per_s: float
-
-
-def measure(directory: Path, seconds: float = SECONDS) -> DiskRates:
-    """Measure the file system of ``directory`` for twice ``seconds``, and leave no files there."""
+    This takes twice ``seconds``, and leaves no files in ``directory``.
+    """
     with tempfile.TemporaryDirectory(dir=directory) as scratch:
-        return DiskRates(
-            _commits_per_s(Path(scratch), seconds), _syncs_per_s(Path(scratch), seconds)
-        )
+        return {
+            "commits": _commits_per_s(Path(scratch), seconds),
+            "syncs": _syncs_per_s(Path(scratch), seconds),
+        }
 
 
 def _commits_per_s(scratch: Path, seconds: float) -> float:

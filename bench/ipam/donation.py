@@ -10,8 +10,7 @@ from __future__ import annotations
 import random
 import time
 
-import msgspec
-
+from bench.figures import Figures, at_most
 from bench.ipam.core import NAME, UNIVERSE, big_ring
 from weftnet.base.errors import WeftError
 from weftnet.base.names import PeerName
@@ -25,20 +24,13 @@ from weftnet.ipam.store import Identity, StoredIpam
 from weftnet.mesh.connection.protocol import Envelope, encode_envelope
 
 
-class Donation(msgspec.Struct, frozen=True):
-    """The bytes of the messages, and the CPU time in which a third node merges the broadcast."""
-
-    size: int
-    merge_ms: float
-
-
 def _step(core: Allocator) -> list[Event]:
     if core.take_change() is not None:
         core.committed()
     return core.take_events()
 
 
-def measure(peers: int = 5000) -> Donation:
+def measure(figures: Figures, peers: int = 5000) -> None:
     """Measure one donation. Raises WeftError if it does not take effect."""
     entries = tuple(big_ring(peers).entries)
     names = [PeerName.from_int(int(NAME) + index) for index in range(peers + 1)]
@@ -77,4 +69,7 @@ def measure(peers: int = 5000) -> Donation:
         entry.peer != int(names[-1]) for entry in third.context.state.shown.entries
     ):
         raise WeftError("the donation has not taken effect by its three messages")
-    return Donation(sum(1 + len(encode_envelope(each)) for each in sent), merge_s * 1000)
+    size_kb = sum(1 + len(encode_envelope(each)) for each in sent) / 1000
+    text = f"gossip for one donation of addresses among {peers:,} peers"
+    figures.put(f"donation_{peers}_kb", size_kb, text, at_most(2, aim=1), "0.00 kB")
+    figures.put(f"donation_{peers}_merge_ms", merge_s * 1000)

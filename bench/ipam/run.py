@@ -16,7 +16,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
@@ -24,17 +24,15 @@ import httpx
 import msgspec
 
 from bench import environment
+from bench.environment import BUILD
+from bench.figures import Figures, Rounds, at_least, at_most
+from bench.ipam import disk, donation
 from bench.ipam.core import Merging
-from bench.ipam.disk import DiskRates
-from bench.ipam.disk import measure as measure_disk
-from bench.ipam.donation import Donation
-from bench.ipam.donation import measure as measure_donation
 from bench.ipam.full_range import FullRange
-from bench.system import usage
+from bench.system import load, usage
 from bench.system.load import build_tool
 from weftnet.base.errors import WeftError
 
-CALLERS: Final = (1, 64)
 _START_S: Final = 30.0
 _HOST: Final = "127.0.9.1"
 
@@ -50,37 +48,42 @@ class Load(msgspec.Struct, frozen=True):
     p99_us: float
 
 
-class IpamResult(msgspec.Struct):
-    """All measurements, with ``loads`` by number of callers, then by round."""
-
-    disk: list[DiskRates]
-    loads: dict[int, list[Load]]
-    control_rss_mb: float
-    merging: Merging
-    full_range: FullRange | None = None
-    donation: Donation | None = None
-
-
-def run(build: Path, rounds: int = 5, seconds: float = 2.0, *, full: bool = True) -> IpamResult:
-    """Run the whole benchmark, with state files in a temporary directory of ``build``.
+def run(rounds: int = 5, seconds: float = 2.0, *, full: bool = True) -> Figures:
+    """Run the whole benchmark, with state files in a temporary directory of ``BUILD``.
 
     Raises:
         WeftError: something could not be measured.
     """
-    tool = build_tool("http_load", build)
-    with tempfile.TemporaryDirectory(dir=build) as directory:
-        result = IpamResult([], {callers: [] for callers in CALLERS}, 0.0, _merging())
-        with _control(Path(directory)) as (process, api):
-            for number in range(rounds):
-                result.disk.append(measure_disk(Path(directory), seconds / 2))
-                for callers in CALLERS:
-                    name = f"/ip/round{number}-{callers}-"
-                    result.loads[callers].append(_load(tool, api, callers, seconds, name))
-            result.control_rss_mb = usage.rss_peak_mb(process.pid)
+    figures, tool = Figures(), build_tool("http_load", BUILD)
+    with tempfile.TemporaryDirectory(dir=BUILD) as directory:
+        _allocations(figures, tool, Path(directory), rounds, seconds)
         if full:
-            result.full_range = _full_range(Path(directory))
-    result.donation = measure_donation()
-    return result
+            _full_range(figures, Path(directory))
+    donation.measure(figures)
+    _merging(figures)
+    return figures
+
+
+def _allocations(
+    figures: Figures, tool: Path, directory: Path, rounds: int, seconds: float
+) -> None:
+    loads: dict[int, list[Load]] = {1: [], 64: []}  # by the number of callers
+    disk_rates: Rounds = {}
+    with _control(directory) as (process, api):
+        for number in range(rounds):
+            load.add_round(disk_rates, disk.measure(directory, seconds / 2))
+            for callers, found in loads.items():
+                found.append(_load(tool, api, callers, seconds, f"/ip/round{number}-{callers}-"))
+        figures.put("allocs_control_rss_mb", usage.rss_peak_mb(process.pid))
+    figures.medians("disk_{}_per_s", disk_rates)
+    for callers, who, target in (
+        (1, "1 caller", at_least(500, aim=1000)),
+        (64, "64 callers at once", at_least(2000, aim=10_000)),
+    ):
+        rates = [each.per_second for each in loads[callers]]
+        text = f"durable address allocations, {who}"
+        figures.median(f"allocs_per_s_{callers}", rates, text, target, "0 /s")
+        figures.median(f"alloc_wait_{callers}_us", [each.median_us for each in loads[callers]])
 
 
 def _load(tool: Path, api: Path, callers: int, seconds: float, prefix: str) -> Load:
@@ -92,17 +95,23 @@ def _load(tool: Path, api: Path, callers: int, seconds: float, prefix: str) -> L
     return found
 
 
-def _merging() -> Merging:
-    """Measure in a new process, since the objects of earlier parts slow this one down."""
+def _merging(figures: Figures) -> None:
+    """Measure in a new process, since the objects of earlier benchmarks slow this one down."""
     command = [sys.executable, "-P", "-m", "bench.ipam.core", "--quick"]
-    return msgspec.json.decode(_output(command, 120), type=Merging)
+    found = msgspec.json.decode(_output(command, 120), type=Merging)
+    text = "CPU to decode and merge a ring of 1,000 peers (about 3,000 tokens)"
+    figures.median("merge_1000_ms", found.news, text, at_most(50, aim=10), "0.0 ms")
+    figures.median("merge_1000_same_ms", found.same)
+    figures.median("encode_1000_ms", found.encode)
 
 
-def _full_range(directory: Path) -> FullRange:
+def _full_range(figures: Figures, directory: Path) -> None:
     command = [sys.executable, "-P", "-m", "bench.ipam.full_range", str(directory)]
     found = msgspec.json.decode(_output(command, 600), type=FullRange)
-    print(f"  a whole /12: {found.seconds:.1f} s, {found.rss_mb:.0f} MB", flush=True)
-    return found
+    text = f"one peer allocates a whole /12 ({found.addresses:,} addresses)"
+    figures.put("full_range_s", found.seconds, text, at_most(120, aim=40), "0.0 s")
+    text = "peak memory of the peer that allocates a whole /12"
+    figures.put("full_range_rss_mb", found.rss_mb, text, at_most(400, aim=150), "0 MB")
 
 
 def _output(command: list[str], timeout_s: float) -> bytes:
@@ -157,15 +166,13 @@ def _prime(process: subprocess.Popen[bytes], api: Path) -> None:
     transport = httpx.HTTPTransport(uds=str(api))
     with httpx.Client(transport=transport, base_url="http://weft", timeout=_START_S) as client:
         while time.monotonic() < deadline:
-            try:
-                client.get("/ring").raise_for_status()
-            except httpx.TransportError:
-                if process.poll() is not None:
-                    said = process.communicate()[1].decode()
-                    raise WeftError(f"control ended at once: {said}") from None
-                time.sleep(0.05)
-            else:
-                return
+            if process.poll() is not None:
+                raise WeftError(f"control ended at once: {process.communicate()[1].decode()}")
+            if api.exists():  # httpx leaks the socket of a connection that fails
+                with suppress(httpx.TransportError):
+                    client.get("/ring").raise_for_status()
+                    return
+            time.sleep(0.05)
     raise WeftError("control did not respond in time")
 
 

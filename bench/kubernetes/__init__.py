@@ -1,1 +1,1 @@
-"""The benchmark of Weftnet as the pod network of a real Kubernetes."""
+"""Benchmarks of Weftnet as the pod network of a real Kubernetes, small and very large."""

@@ -12,8 +12,8 @@ from contextlib import nullcontext
 from typing import Final
 
 import anyio
-import msgspec
 
+from bench.figures import Figures, Rounds, at_least, at_most
 from bench.system import usage
 from tests.lab.kubernetes import busy, settings, web
 from tests.lab.kubernetes.cluster import DAEMON_SET, Cluster
@@ -41,78 +41,76 @@ _REFERENCE: Final = {
 _SANDBOX_S: Final = re.compile(r"(?m)^kubelet_run_podsandbox_duration_seconds_sum\S* (\S+)")
 
 
-class Rounds(msgspec.Struct):
-    """What a node of an encrypted cluster achieves under one load, in each round."""
-
-    tcp_mbps: list[float] = []
-    sandbox_ms: list[float] = []
-
-
-class KubernetesResult(msgspec.Struct):
-    """The measurements: of sandboxes by plugin, of kills and memory for each node."""
-
-    apply_to_ready_s: float
-    sandbox_ms: dict[str, list[float]]
-    update_gap_ms: float
-    update_lost_pings: int
-    kill_gap_ms: list[float]
-    pod_rss_mb: list[float]
-    idle: Rounds
-    saturated: Rounds
-
-
-async def run() -> KubernetesResult:
+async def run() -> Figures:
     """Measure everything.
 
     Raises:
         WeftError: the cluster does not start on this machine, or a step failed.
     """
+    figures = Figures()
     async with Cluster(3) as cluster:
         # the controllers run once they have made this account
         await cluster.kubectl("wait", "--for=create", "serviceaccount/default")
         begun = time.monotonic()
         await cluster.install()
         ready_s = time.monotonic() - begun
+        text = "from kubectl apply until three nodes are Ready, image present"
+        figures.put("apply_to_ready_s", ready_s, text, at_most(20, aim=8), "0.00 s")
         servers = await web.start(cluster)
         await cluster.rolled_out()
         print("  pod starts", flush=True)
-        sandbox_ms = await _pod_starts(cluster, cluster.nodes[1])
+        await _pod_starts(figures, cluster, cluster.nodes[1])
         memory = [_memory_mb(node) for node in cluster.nodes]
+        text, target = "resident memory of a node's pod", at_most(140, aim=90)
+        figures.put("pod_rss_mb", max(memory), text, target, "0 MB", rounds=memory)
         print("  update", flush=True)
         async with flowing(cluster, servers) as update:
             await cluster.kubectl("rollout", "restart", *DAEMON_SET)
             await cluster.rolled_out()
+        text = "longest silence of a pod while the DaemonSet is updated"
+        figures.put("update_gap_ms", update.longest_s * 1e3, text, at_most(300), "0 ms")
+        text = "pings that are lost meanwhile"
+        figures.put("update_lost_pings", update.lost, text, at_most(None, aim=0), "0")
         print("  killed containers", flush=True)
         kills = []
         for node in cluster.nodes:
             async with flowing(cluster, servers) as silence:
                 await cluster.kill_container(node, "weave")
             kills.append(silence.longest_s * 1e3)
+        text = "longest silence of a pod while a node's container is killed and comes back"
+        figures.put("kill_gap_ms", max(kills), text, at_most(2000), "0 ms", rounds=kills)
     print("  a saturated node", flush=True)
-    idle, saturated = await _idle_and_saturated()
-    gap_ms = update.longest_s * 1e3
-    return KubernetesResult(
-        ready_s, sandbox_ms, gap_ms, update.lost, kills, memory, idle, saturated
-    )
+    await _idle_and_saturated(figures)
+    return figures
 
 
-async def _idle_and_saturated() -> tuple[Rounds, Rounds]:
+async def _idle_and_saturated(figures: Figures) -> None:
     """Measure a node without and with a pod that uses all CPUs, in turns."""
-    idle, saturated = Rounds(), Rounds()
+    tcp: Rounds = {"idle": [], "saturated": []}
+    start_ms: Rounds = {"idle": [], "saturated": []}
     async with Cluster(2, pod_cgroups=True) as cluster:
         sender, node = cluster.nodes
         await cluster.set_password()
         await cluster.install()
         servers = await web.start(cluster)
         await cluster.rolled_out()
-        for rounds in (idle, saturated) * LOAD_ROUNDS:
-            async with busy.saturated(cluster, node) if rounds is saturated else nullcontext():
-                rounds.tcp_mbps.append(await tcp_mbps(servers, sender, node))
+        for load in [*tcp] * LOAD_ROUNDS:
+            async with busy.saturated(cluster, node) if load == "saturated" else nullcontext():
+                tcp[load].append(await tcp_mbps(servers, sender, node))
                 before_s = await _sandboxes_s(cluster, node)
                 await busy.start_pod(cluster, "start", node, "100m")
-                rounds.sandbox_ms.append((await _sandboxes_s(cluster, node) - before_s) * 1e3)
+                start_ms[load].append((await _sandboxes_s(cluster, node) - before_s) * 1e3)
             await cluster.kubectl("delete", "pod/start")
-    return idle, saturated
+    figures.median("idle_tcp_mbps", tcp["idle"])
+    figures.median("idle_pod_start_ms", start_ms["idle"])
+    text = "encrypted TCP to a saturated node"
+    figures.median("saturated_tcp_mbps", tcp["saturated"], text, form="0 Mbit/s")
+    text = "the same ÷ to an idle node"
+    figures.ratio("saturated_tcp_over_idle", tcp["saturated"], tcp["idle"], text, at_least(0.1))
+    text = "the kubelet's time for a pod's sandbox on a saturated node"
+    figures.median("saturated_pod_start_ms", start_ms["saturated"], text, form="0 ms")
+    sides, text = (start_ms["saturated"], start_ms["idle"]), "the same ÷ on an idle node"
+    figures.ratio("saturated_pod_start_over_idle", *sides, text, form="0.0")
 
 
 def _memory_mb(node: KubeNode) -> float:
@@ -121,12 +119,12 @@ def _memory_mb(node: KubeNode) -> float:
     return usage.joint_rss_mb(pid for parent in parents for pid in usage.tree(parent))
 
 
-async def _pod_starts(cluster: Cluster, node: KubeNode) -> dict[str, list[float]]:
-    """Start pods one by one, with both plugins in turns; return the times of their sandboxes."""
+async def _pod_starts(figures: Figures, cluster: Cluster, node: KubeNode) -> None:
+    """Start pods one by one, with both plugins in turns, and measure their sandboxes."""
     await node.host.run("cp", "/usr/lib/cni/bridge", "/usr/lib/cni/host-local", "/opt/cni/bin")
     place = json.dumps({"spec": {"nodeName": node.name, "terminationGracePeriodSeconds": 1}})
     options = (f"--image={settings.PAUSE_IMAGE}", f"--overrides={place}", "--labels=app=start")
-    found: dict[str, list[float]] = {"bridge": [], "weft": []}
+    found: Rounds = {"bridge": [], "weft": []}
     for plugin in [*found] * ROUNDS:
         if plugin == "bridge":
             await node.host.run("tee", _FIRST_LIST, stdin=json.dumps(_REFERENCE).encode())
@@ -140,7 +138,10 @@ async def _pod_starts(cluster: Cluster, node: KubeNode) -> dict[str, list[float]
             await cluster.kubectl("wait", "--for=condition=Ready", f"pod/start{number}")
             found[plugin].append((await _sandboxes_s(cluster, node) - before_s) * 1e3)
         await cluster.kubectl("delete", "pods", "--selector=app=start")
-    return found
+    text = "the kubelet's time for a pod's sandbox ÷ with the reference plugin bridge"
+    target = at_most(1.5, aim=1.1)
+    figures.ratio("pod_start_over_bridge", found["weft"], found["bridge"], text, target)
+    figures.medians("pod_start_{}_ms", found)
 
 
 async def _sandboxes_s(cluster: Cluster, node: KubeNode) -> float:

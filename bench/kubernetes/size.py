@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import re
 import socket
+import statistics
 import sys
 import tempfile
 from collections.abc import AsyncIterator
@@ -18,8 +19,8 @@ from typing import Final
 
 import anyio
 import httpx
-import msgspec
 
+from bench.figures import Figures, at_most
 from bench.kubernetes import control_plane
 from bench.kubernetes.objects import PODS_PER_NODE, Objects
 from bench.mesh.prepared import PreparedMesh
@@ -52,18 +53,6 @@ add chain ip bench in {{ type filter hook input priority 0; }}
 add rule ip bench in ip daddr {address} tcp sport {port} counter
 add rule ip bench in ip daddr 127.0.1.0/24 ct state new drop
 """
-
-
-class ClusterSizeResult(msgspec.Struct):
-    """The measurements, those in lists by round."""
-
-    start_mb: float = 0.0
-    start_s: float = 0.0
-    rss_mb: float = 0.0
-    cpu_percent: list[float] = []
-    flows_cpu_percent: float = 0.0
-    add_ms: list[float] = []
-    empty_add_ms: list[float] = []
 
 
 class _RealClusterNode:
@@ -184,30 +173,46 @@ async def _cpu_percent(pid: int, seconds: float) -> float:
     return (usage.usage([pid]) - before).cpu_ns / 1e7 / seconds
 
 
-async def run(nodes: int = NODES) -> ClusterSizeResult:
+async def run(nodes: int = NODES) -> Figures:
     """Measure everything.
 
     Raises:
         WeftError: the benchmark cannot run on this machine, or a program failed.
     """
     programs.check()
-    result = ClusterSizeResult()
     async with _node(1) as empty, _node(nodes) as large:
         await empty.start()
         begun = anyio.current_time()
         await large.start()
-        result.start_s = anyio.current_time() - begun
+        start_s = anyio.current_time() - begun
         for number in range(1, PODS_PER_NODE):
             large.add(number)
-        result.start_mb = await large.received_mb()
+        start_mb = await large.received_mb()
         await anyio.sleep(_SETTLE_S)
         (control,) = large.host.pids("control")
-        result.cpu_percent = [await _cpu_percent(control, ROUND_S) for _ in range(ROUNDS)]
+        cpu_percent = [await _cpu_percent(control, ROUND_S) for _ in range(ROUNDS)]
         large.track_flows()
-        result.flows_cpu_percent = await _cpu_percent(control, 2 * ROUND_S)
+        flows_cpu_percent = await _cpu_percent(control, 2 * ROUND_S)
+        add_ms, empty_add_ms = [], []
         for turn in range(ADDS):
-            result.add_ms.append(await large.run_pod(turn))
-            result.empty_add_ms.append(await empty.run_pod(turn))
-        result.rss_mb = usage.rss_peak_mb(control)
+            add_ms.append(await large.run_pod(turn))
+            empty_add_ms.append(await empty.run_pod(turn))
+        rss_mb = usage.rss_peak_mb(control)
         await large.check()
-    return result
+    figures = Figures()
+    text = "peak memory of control among 5,000 Nodes and 150,000 pods"
+    figures.put("cluster_5000_rss_mb", rss_mb, text, at_most(250), "0 MB")
+    text = "CPU of control there, at 100 pod changes a second, of one core"
+    mean = statistics.mean(cpu_percent)
+    figures.put("cluster_5000_cpu_percent", mean, text, at_most(5), "0.0 %", rounds=cpu_percent)
+    text = f"the same with {FLOWS:,} conntrack entries"
+    figures.put("cluster_5000_flows_cpu_percent", flows_cpu_percent, text, form="0.0 %")
+    text = f"read from the API until the node has attached its {PODS_PER_NODE} pods"
+    figures.put("cluster_5000_start_mb", start_mb, text, at_most(50), "0 MB")
+    text = "from the node's first start to its first pod"
+    figures.put("cluster_5000_start_s", start_s, text, form="0 s")
+    text = f"CNI ADD under policy there, with {FLOWS:,} conntrack entries"
+    figures.median("add_5000_ms", add_ms, text, form="0 ms")
+    text = "that CNI ADD ÷ one in an empty cluster"
+    figures.ratio("add_5000_over_empty", add_ms, empty_add_ms, text, at_most(2))
+    return figures

@@ -8,6 +8,7 @@ from typing import Final
 
 import anyio
 
+from bench.figures import Figures, at_most
 from tests.lab.nat import put_behind_nat
 from weftnet.base.errors import WeftError
 from weftnet.lab.host import Host
@@ -17,8 +18,8 @@ _TIMEOUT_S: Final = 30.0
 _POLL_S: Final = 0.01
 
 
-async def measure(behind_nat: int = 4) -> list[float]:
-    """Return the milliseconds for each pair of so many hosts, each behind its own NAT.
+async def run(behind_nat: int = 4) -> Figures:
+    """Measure each pair of so many hosts, each behind its own NAT.
 
     Raises:
         WeftError: the lab does not work, or a path does not open.
@@ -27,7 +28,10 @@ async def measure(behind_nat: int = 4) -> list[float]:
         for host in lab.hosts[1:]:
             await put_behind_nat(lab, [host])
         await lab.start_weft(mesh=True, connect_timeout_s=None)
-        return [await _measure_pair(*pair) for pair in combinations(lab.hosts[1:], 2)]
+        times = [await _measure_pair(*pair) for pair in combinations(lab.hosts[1:], 2)]
+    figures, text = Figures(), "first frame until the direct path works, through two NATs"
+    figures.median("direct_path_ms", times, text, at_most(2000), "0 ms")
+    return figures
 
 
 async def _measure_pair(one: Host, other: Host) -> float:

@@ -1,7 +1,4 @@
-"""A benchmark, with real nodes, of the outage that one host's failure or upgrade causes others.
-
-``python -m bench.mesh.failover`` runs only this benchmark.
-"""
+"""A benchmark of the outage that one host's failure or upgrade causes others."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from typing import Final
 
 import anyio
 
-from bench.mesh.result import Failover
+from bench.figures import Figures, at_most
 from tests.lab.numbered import BROADCAST, NumberedTraffic
 from weftnet.base.errors import WeftError
 from weftnet.lab.container import Container
@@ -36,18 +33,21 @@ _CUT_UDP: Final = """table bridge udp_cut {
 }"""
 
 
-async def measure(rounds: int = 3) -> Failover:
+async def run(rounds: int = 3) -> Figures:
     """Measure each fault ``rounds`` times.
 
     Raises:
         WeftError: the lab does not work, or the traffic does not recover.
     """
-    return Failover(
-        [await _fail_relay(_unplug) for _ in range(rounds)],
-        [await _fail_relay(_freeze) for _ in range(rounds)],
-        [await _cut_udp() for _ in range(rounds)],
-        *await _upgrade_relay(rounds),
-    )
+    figures = Figures()
+    worse = [max(await _fail_relay(_unplug), await _fail_relay(_freeze)) for _ in range(rounds)]
+    text = "a relay dies or hangs, until floods and first contacts work between the others"
+    figures.median("relay_failover_ms", worse, text, at_most(3000), "0 ms")
+    blocked = [await _cut_udp() for _ in range(rounds)]
+    text = "UDP is blocked between two hosts, until their frames are relayed"
+    figures.median("udp_failover_ms", blocked, text, at_most(3000), "0 ms")
+    await _upgrade_relay(figures, rounds)
+    return figures
 
 
 def _unplug(lab: Lab, host: Host) -> None:
@@ -95,8 +95,8 @@ async def _outage_ms(containers: Sequence[Container]) -> float:
     return 1000 * max(max(each.last_loss_at - begun, each.gap_s) for each in traffic.flows())
 
 
-async def _upgrade_relay(rounds: int) -> tuple[list[float], int, int]:
-    """Return the longest gap of each round in ms, and the lost and doubled datagrams of all."""
+async def _upgrade_relay(figures: Figures, rounds: int) -> None:
+    """Measure the longest gap of each round, and count the lost and doubled datagrams of all."""
     gaps_ms, lost, doubled = [], 0, 0
     async with Lab(_NODES) as lab:
         await lab.start_weft(*THIN, mesh=True, connect_timeout_s=None)
@@ -111,7 +111,10 @@ async def _upgrade_relay(rounds: int) -> tuple[list[float], int, int]:
             gaps_ms.append(1000 * max(each.gap_s for each in flows))
             lost += sum(each.lost for each in flows)
             doubled += sum(each.doubled for each in flows)
-    return gaps_ms, lost, doubled
+    text = "longest gap in the broadcasts of others while their relay is upgraded"
+    figures.median("relay_upgrade_gap_ms", gaps_ms, text, at_most(100), "0 ms")
+    figures.put("relay_upgrade_lost", lost)
+    figures.put("relay_upgrade_doubled", doubled)
 
 
 async def busiest_relay(lab: Lab, among: Sequence[Host]) -> Host:
@@ -131,7 +134,3 @@ async def busiest_relay(lab: Lab, among: Sequence[Host]) -> Host:
             before = routes
             await anyio.sleep(_STABLE_S)
     raise WeftError(f"the mesh has not become thin and stable within {_TIMEOUT_S:g} s")
-
-
-if __name__ == "__main__":
-    print(anyio.run(measure))

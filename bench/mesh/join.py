@@ -1,32 +1,23 @@
 """A benchmark of the CPU time that real nodes in a full mesh spend when a peer joins and leaves.
 
-    python -m bench.mesh.join [NODES]       one JSON object, then the figures
-
-For comparison, the same is measured for a reference commit, which is built from the git history.
 Nodes have default options. The result is the CPU time of the control and router processes, minus
 what they use when idle.
 """
 
 from __future__ import annotations
 
-import statistics
-import sys
 from collections.abc import Awaitable, Sequence
-from pathlib import Path
 from typing import Final
 
 import anyio
-import msgspec
 
-from bench.mesh.result import JoinCost, Joins
+from bench.figures import Figures
 from bench.system import usage
-from tests import releases
 from weftnet.base.errors import WeftError
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.mesh.gossip.gossip import GOSSIP_INTERVAL_S
 
-REFERENCE: Final = "133686b"
 NODES: Final = 50
 ROUNDS: Final = 3
 #: Nodes that start together while the mesh grows. More would overload two cores.
@@ -63,7 +54,7 @@ class _Bystanders:
         for _ in range(int(_TIMEOUT_S / _QUIET_S)):
             if await self._share(_QUIET_S) < _QUIET_SHARE:
                 return
-        raise WeftError(f"{self._nodes} nodes keep this machine busy; measure a smaller mesh")
+        raise WeftError(f"{self._nodes} nodes keep this machine busy")
 
     async def measure_idle(self) -> float:
         """Return the share of a core that the average node uses when idle."""
@@ -96,11 +87,14 @@ async def _join(lab: Lab, *hosts: Host) -> None:
         await host.wait_established(hosts[-1].index - 1, _TIMEOUT_S)
 
 
-async def _measure_code(nodes: int, code: Path | None) -> JoinCost:
+async def run(nodes: int = NODES) -> Figures:
+    """Measure the last joins of a mesh that grows to ``nodes``, and the leaves of the same nodes.
+
+    Raises:
+        WeftError: the lab does not work, or the machine cannot run so many nodes.
+    """
     async with Lab(nodes, containers=0) as lab:
         _pin_neighbours(lab.hosts)
-        for host in lab.hosts:
-            host.code = code
         (first, *staying), changing = lab.hosts[:-ROUNDS], lab.hosts[-ROUNDS:]
         bystanders = _Bystanders()
         await _join(lab, first)
@@ -116,38 +110,8 @@ async def _measure_code(nodes: int, code: Path | None) -> JoinCost:
         joins = [await bystanders.cost_ms(_join(lab, host)) for host in changing]
         await lab.converged(timeout_s=_TIMEOUT_S)  # work that was left undone is no saving
         leaves = [await bystanders.cost_ms(host.stop_weft()) for host in changing]
-        return JoinCost(joins, leaves, round(100 * idle, 3))
-
-
-async def measure(nodes: int = NODES) -> Joins:
-    """Measure the last joins of a mesh that grows to ``nodes``, and the leaves of the same nodes.
-
-    Raises:
-        WeftError: the lab does not work, or the machine cannot run so many nodes.
-    """
-    if nodes <= ROUNDS:
-        raise WeftError(f"{nodes} nodes leave no bystander; give more than {ROUNDS}")
-    ours = await _measure_code(nodes, None)
-    if not releases.is_in_history(REFERENCE):
-        reason = f"it needs git, and a clone that has the commit {REFERENCE}"
-        print(f"join_cpu_over_{REFERENCE} is not measured: {reason}", file=sys.stderr)
-        return Joins(nodes, ours, None)
-    code = await releases.built(REFERENCE, optimised=True)
-    return Joins(nodes, ours, await _measure_code(nodes, code))
-
-
-def rounds(result: Joins) -> dict[str, list[float]]:
-    """Return the values of each figure by round; the figure is their median."""
-    ours = result.ours
-    found = {"join_cpu_ms": ours.join_ms, "leave_cpu_ms": ours.leave_ms}
-    if result.reference is not None:
-        theirs = statistics.median(result.reference.join_ms)
-        found[f"join_cpu_over_{REFERENCE}"] = [each / theirs for each in ours.join_ms]
-    return found
-
-
-if __name__ == "__main__":
-    _result = anyio.run(measure, int(sys.argv[1]) if sys.argv[1:] else NODES)
-    print(msgspec.json.encode(_result).decode())
-    for _key, _values in rounds(_result).items():
-        print(f"{_key} {statistics.median(_values):.2f}")
+    figures = Figures(details={"idle_percent": 100 * idle})
+    text = f"CPU time of a node for a join in a full mesh of {nodes}"
+    figures.median("join_cpu_ms", joins, text, form="0 ms")
+    figures.median("leave_cpu_ms", leaves, "the same when a peer leaves", form="0 ms")
+    return figures

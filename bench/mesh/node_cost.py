@@ -1,7 +1,5 @@
 """A benchmark of the CPU time and memory of a real node in a large mesh.
 
-    python -m bench.mesh.node_cost [part|complete|PEERS]...      one JSON object for each
-
 The node is ``weft launch`` with a password in a lab. :mod:`bench.mesh.crowd` simulates its
 neighbours, and explains ``part`` and ``complete``. Both mean a full mesh of 100 peers without
 discovery. A number means a thin mesh of that size, with default options. CPU time is the
@@ -13,16 +11,16 @@ The nodes of one run mostly sleep, so they are measured at the same time, each i
 from __future__ import annotations
 
 import signal
+import statistics
 import sys
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Final
 
 import anyio
-import msgspec
 
+from bench.figures import Figures, at_most
 from bench.mesh.prepared import PreparedMesh
-from bench.mesh.result import Changes, NodeCost, ThinCost
 from bench.system import usage
 from weftnet.base.errors import WeftError
 from weftnet.base.names import PeerName
@@ -40,6 +38,8 @@ CHANGES: Final = 8
 #: Time for all that follows a change: routes, their pause, and the collection of peers.
 CHANGE_S: Final = 2.0
 _JOIN_TIMEOUT_S: Final = 60.0
+_IDLE: Final = "mesh-idle"
+_MEMORY: Final = "mesh-memory"
 _PASSWORD: Final = "a benchmark's password"
 
 
@@ -119,7 +119,7 @@ async def _node(peers: int, kind: str, *options: str) -> AsyncIterator[_RealNode
         await node.check()
 
 
-async def measure_full(gossip: str) -> NodeCost:
+async def _measure_full(figures: Figures, gossip: str) -> None:
     """Measure an idle node in a full mesh.
 
     Raises:
@@ -127,66 +127,95 @@ async def measure_full(gossip: str) -> NodeCost:
     """
     async with _node(FULL_PEERS, gossip, "--no-discovery") as node:
         control, router = await node.idle_percent()
-        return NodeCost(FULL_PEERS, gossip, control, router, usage.rss_peak_mb(node.control))
+        peak_mb = usage.rss_peak_mb(node.control)
+    figures.details[f"router_cpu_percent_100_{gossip}"] = router
+    if gossip == "complete":
+        figures.median("control_cpu_percent_100_complete", control)
+        figures.put("control_rss_mb_100_complete", peak_mb)
+        return
+    text = f"CPU of control among {FULL_PEERS} peers, of one core"
+    figures.under(_IDLE).median("control_cpu_percent_100", control, text, at_most(2), "0.00 %")
+    text = f"highest resident memory of control among {FULL_PEERS} peers"
+    figures.under(_MEMORY).put("control_rss_mb_100", peak_mb, text, at_most(120), "0.0 MB")
 
 
-async def measure_thin(peers: int) -> ThinCost:
+async def _measure_thin(figures: Figures, peers: int) -> None:
     """Measure a node in a thin mesh: while it is idle, and then for each changed record.
 
     Raises:
-        WeftError: as :func:`measure_full`; or the changes do not reach the router.
+        WeftError: as :func:`_measure_full`; or the changes do not reach the router.
     """
     async with _node(peers, "thin") as node:
         before, began = node.received_bytes(), anyio.current_time()
         control, router = await node.idle_percent()
         kb_per_s = (node.received_bytes() - before) / (anyio.current_time() - began) / 1000
-        control_mb = usage.rss_mb(node.control) - node.alone_mb[0]
-        router_mb = usage.rss_mb(node.router) - node.alone_mb[1]
-        changes = await _measure_changes(node)
-        return ThinCost(peers, control, router, kb_per_s, control_mb, router_mb, changes)
+        idle, among = figures.under(_IDLE), f"among {peers:,} peers"
+        # These are means, since periodic work falls unevenly on the intervals.
+        idle.put(
+            f"idle_{peers}_cpu_percent",
+            statistics.mean(control),
+            f"CPU of an idle control {among}, of one core",
+            at_most(1 if peers < 1000 else 0.5),
+            "0.00 %",
+            rounds=control,
+        )
+        text = f"CPU of an idle router {among}, of one core"
+        idle.put(f"idle_{peers}_router_cpu_percent", statistics.mean(router), text, form="0.00 %")
+        text = f"received by an idle node {among}"
+        target = {1000: at_most(80), 5000: at_most(20)}.get(peers)
+        idle.put(f"idle_{peers}_kb_per_s", kb_per_s, text, target, "0.0 kB/s")
+        figures.under(_MEMORY).put(
+            f"topology_{peers}_mb",
+            usage.rss_mb(node.control) - node.alone_mb[0],
+            f"memory that control needs for {peers:,} peers",
+            at_most(60) if peers == 5000 else None,
+            "0.0 MB",
+        )
+        figures.put(f"topology_{peers}_router_mb", usage.rss_mb(node.router) - node.alone_mb[1])
+        await _measure_changes(figures, node, peers)
 
 
-async def _measure_changes(node: _RealNodeInCrowd) -> Changes:
+async def _measure_changes(figures: Figures, node: _RealNodeInCrowd, peers: int) -> None:
     applied = await node.states_applied()
     await node.spend(CHANGE_S, 1, steps=True)  # the crowd's first step sends the names
     control, router = await node.spend(CHANGE_S, CHANGES, steps=True)
     before, _ = node.cpu_ms()
     await node.check()
-    status_ms = node.cpu_ms()[0] - before
+    figures.put(f"status_{peers}_ms", node.cpu_ms()[0] - before)
     if await node.states_applied() < applied + CHANGES:
         raise WeftError("a changed record has not changed the router's routes")
-    return Changes(control, router, status_ms)
+    text = f"CPU of control for one changed record among {peers:,} peers"
+    target = {1000: at_most(50), 5000: at_most(400, aim=250)}.get(peers)
+    figures.median(f"change_{peers}_ms", control, text, target, "0 ms")
+    figures.median(f"change_{peers}_router_ms", router)
 
 
-async def measure(kinds: Iterable[str] = KINDS) -> tuple[list[NodeCost], list[ThinCost]]:
+async def run(kinds: Sequence[str] = KINDS) -> Figures:
     """Measure one node for each of ``kinds``.
 
     Raises:
         WeftError: a lab or a measurement has failed.
     """
-    full: list[NodeCost] = []
-    thin: list[ThinCost] = []
+    found = {kind: Figures() for kind in kinds}  # so that the order of rows does not vary
     failures: list[WeftError] = []
 
-    async def run(kind: str) -> None:
+    async def measure(kind: str) -> None:
         try:
             if kind.isdigit():
-                thin.append(await measure_thin(int(kind)))
+                await _measure_thin(found[kind], int(kind))
             else:
-                full.append(await measure_full(kind))
+                await _measure_full(found[kind], kind)
         except WeftError as err:
             failures.append(err)
             tasks.cancel_scope.cancel()
 
     async with anyio.create_task_group() as tasks:
         for kind in kinds:
-            tasks.start_soon(run, kind)
+            tasks.start_soon(measure, kind)
     if failures:
         raise failures[0]
-    return sorted(full, key=lambda each: each.gossip), sorted(thin, key=lambda each: each.peers)
-
-
-if __name__ == "__main__":
-    _full, _thin = anyio.run(measure, sys.argv[1:] or KINDS)
-    for _cost in (*_full, *_thin):
-        sys.stdout.write(f"{msgspec.json.encode(_cost).decode()}\n")
+    figures = Figures()
+    for each in found.values():
+        figures.by_key.update(each.by_key)
+        figures.details.update(each.details)
+    return figures

@@ -1,16 +1,13 @@
 """Benchmarks of a simulated mesh: handshakes, joins, convergence, and the cost of a stable mesh.
 
-    python -m bench.mesh.scale      one JSON object on standard output
-
 - ``handshakes_per_s``: encrypted handshakes, with both sides running on one core.
 - ``join_300_kb``: a peer joins a thin mesh of 300 simulated peers. The figure is the extra data
   that each of the 300 receives, compared with an idle mesh.
 - ``converge_300_intervals``: one of those peers is lost. The figure is the number of gossip
   intervals until all peers have the same topology.
-- ``growth``: one peer in a full mesh of N peers in which nothing changes. For each N, the figures
-  are its CPU time, the bytes it sends per second, and its time to compute all routes. ``received``
-  is the periodic gossip from its neighbours: ``complete`` as Weave Net sends it, and ``part`` as
-  Weftnet does.
+- ``gossip_*``, ``routes_ms_*``: one peer in a full mesh of N peers in which nothing changes. The
+  figures are its CPU time, the bytes it sends and receives per second, and its time to compute all
+  routes. Its neighbours' gossip is ``complete`` as Weave Net sends it, or ``part`` as Weftnet does.
 
 Times are the process's CPU time. The network is simulated (:mod:`tests.sim.mesh.net`), or replaced
 by prepared messages.
@@ -19,13 +16,10 @@ by prepared messages.
 from __future__ import annotations
 
 import random
-import sys
 import time
 from typing import Final
 
-import msgspec
-
-from bench.mesh.result import Scale, Stable
+from bench.figures import Figures, Table, at_least, at_most
 from tests.sim.mesh import thin
 from tests.sim.mesh.net import SimulatedMesh, SimulatedMeshHost, ip_of, name_of
 from weftnet.base.errors import WeftError
@@ -49,6 +43,8 @@ PEERS: Final = 300
 TURNS: Final = 2
 #: Time for all that follows a join, but for the last repetition of the newcomer's record.
 JOIN_S: Final = GOSSIP_INTERVAL_S
+#: The sizes of the stable full meshes, by the gossip that neighbours send.
+_FULL_MESHES: Final = {"part": (10, 30, 100, 300, 1000), "complete": (10, 30, 100, 300)}
 
 
 def handshakes_per_s(rounds: int = 5, count: int = 200) -> list[float]:
@@ -143,8 +139,8 @@ def joins_and_losses(count: int) -> tuple[list[float], list[float]]:
     return joins, [seconds / GOSSIP_INTERVAL_S for seconds in losses]
 
 
-def stable_mesh(count: int, received: str, intervals: int = 3) -> Stable:
-    """Measure a mesh core that is connected to all peers, for some gossip intervals."""
+def stable_mesh(count: int, received: str, intervals: int = 3) -> dict[str, float]:
+    """Return the costs of a mesh core that is connected to all peers, by the start of their key."""
     names = [name_of(number) for number in range(count)]
     now, rng = 1000.0, random.Random(1)
     core = MeshCore(MeshOptions(names[0], "host0", 1, conn_limit=0, discovery=False), now, rng)
@@ -192,7 +188,12 @@ def stable_mesh(count: int, received: str, intervals: int = 3) -> Stable:
             now += GOSSIP_INTERVAL_S / senders
     used = time.process_time() - start - making
     seconds = intervals * GOSSIP_INTERVAL_S
-    return Stable(count, received, 100 * used / seconds, sent / seconds, got / seconds, routes_ms)
+    return {
+        "gossip_received_bytes_per_s": got / seconds,
+        "gossip_sent_bytes_per_s": sent / seconds,
+        "gossip_cpu_percent": 100 * used / seconds,
+        "routes_ms": routes_ms,
+    }
 
 
 def _everywhere(name: PeerName, number: int, names: list[PeerName]) -> Peer:
@@ -226,12 +227,22 @@ def _advance(core: MeshCore, now: float, until: float) -> int:
     return sent
 
 
-def measure() -> Scale:
-    """Measure all figures."""
-    growth = [stable_mesh(size, "part") for size in (10, 30, 100, 300, 1000)]
-    growth += [stable_mesh(size, "complete") for size in (10, 30, 100, 300)]
-    return Scale(handshakes_per_s(), PEERS, *joins_and_losses(PEERS), growth)
-
-
-if __name__ == "__main__":
-    sys.stdout.write(msgspec.json.encode(measure()).decode() + "\n")
+def run(peers: int = PEERS, largest: int = 1000) -> Figures:
+    """Measure a thin mesh of ``peers``, and full meshes up to the size ``largest``."""
+    figures, rows = Figures(), []
+    for received, sizes in _FULL_MESHES.items():
+        for size in (each for each in sizes if each <= largest):
+            costs = stable_mesh(size, received)
+            for name, value in costs.items():
+                figures.put(f"{name}_{size}_{received}", value)
+            rows.append([f"{size:,}", received, *(f"{value:,.2f}" for value in costs.values())])
+    head = ["Peers", "Gossip", "Received, B/s", "Sent, B/s", "CPU, % of a core", "All routes, ms"]
+    figures.notes.append(Table(head, rows, "One router of a full mesh in which nothing changes:"))
+    text = "encrypted handshakes per second of one core, both ends included"
+    figures.median("handshakes_per_s", handshakes_per_s(), text, at_least(200, aim=500), "0")
+    joins, losses = joins_and_losses(peers)
+    text = f"gossip until {peers} peers agree after the loss of one"
+    figures.median(f"converge_{peers}_intervals", losses, text, at_most(5), "0.00 intervals")
+    text = f"received by each of {peers} peers when one joins"
+    figures.median(f"join_{peers}_kb", joins, text, at_most(60), "0.0 kB")
+    return figures

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import resource
+import statistics
 import subprocess
 import sys
 from pathlib import Path
@@ -17,6 +18,8 @@ from typing import Final
 import msgspec
 
 from bench import environment
+from bench.figures import Figures, Rounds, at_most
+from bench.system.load import add_round
 from weftnet.base.errors import WeftError
 
 ROUNDS: Final = 5
@@ -25,14 +28,7 @@ _DIRECTORIES: Final = ("/run/weave", "/run/netns", "/var/lib/weave")
 _COMMANDS: Final = (("version",), ("status",), ("ps",), ("attach", "c1"))
 
 
-class CommandResult(msgspec.Struct):
-    """The processor seconds of ``python -c pass`` and of each command, by round."""
-
-    python_s: list[float]
-    commands_s: dict[str, list[float]]
-
-
-def run() -> CommandResult:
+def run() -> Figures:
     """Run the whole benchmark as root.
 
     Raises:
@@ -48,10 +44,21 @@ def run() -> CommandResult:
     )
     if done.returncode != 0:
         raise WeftError(f"commands: {done.stderr.decode(errors='replace')[-300:]}")
-    return msgspec.json.decode(done.stdout, type=CommandResult)
+    return evaluate(msgspec.json.decode(done.stdout, type=dict[str, list[float]]))
 
 
-def _measure() -> CommandResult:
+def evaluate(seconds: Rounds) -> Figures:
+    """Return the processor time of each command as a multiple of that of "python"."""
+    figures, python_s = Figures(), seconds.pop("python")
+    for name, times in seconds.items():
+        figures.ratio(f"weft_{name}_over_python", times, python_s)
+    slowest = max(seconds.values(), key=statistics.median)
+    text = f"CPU of the slowest of weft {', '.join(seconds)} ÷ python -c pass"
+    figures.ratio("commands_over_python", slowest, python_s, text, at_most(10, aim=5), "0.0")
+    return figures
+
+
+def _measure() -> Rounds:
     for directory in _DIRECTORIES:
         Path(directory).mkdir(parents=True, exist_ok=True)
         subprocess.run(["mount", "-t", "tmpfs", "tmpfs", directory], check=True)
@@ -60,12 +67,11 @@ def _measure() -> CommandResult:
     subprocess.run([weft, "launch", "--detach", "--ipalloc-init", "consensus=1"], check=True)
     try:
         subprocess.run([weft, "prime"], check=True)
-        result = CommandResult([], {words[0]: [] for words in _COMMANDS})
+        seconds: Rounds = {}
         for _ in range(ROUNDS):
-            result.python_s.append(_cost(sys.executable, "-c", "pass"))
-            for words in _COMMANDS:
-                result.commands_s[words[0]].append(_cost(weft, *words))
-        return result
+            add_round(seconds, {"python": _cost(sys.executable, "-c", "pass")})
+            add_round(seconds, {words[0]: _cost(weft, *words) for words in _COMMANDS})
+        return seconds
     finally:
         subprocess.run([weft, "stop"], check=True)
 

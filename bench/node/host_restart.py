@@ -12,8 +12,8 @@ import time
 from pathlib import Path
 from typing import Final
 
-import msgspec
-
+from bench.figures import Figures, Rounds, at_most
+from bench.system.load import add_round
 from tests.lab.kubernetes.traffic import Silence
 from tests.systemd import roots
 from tests.systemd.machine import Machine, Switch
@@ -29,22 +29,7 @@ _PACKAGE: Final = "/srv/weftnet.deb"
 _CONTAINER: Final = "c1"
 
 
-class Restart(msgspec.Struct):
-    """One replacement of a node: the longest time without a reply, and the command's duration."""
-
-    gap_ms: float
-    command_s: float
-
-
-class HostRestartResult(msgspec.Struct):
-    """The rounds of ``weft set``, of an upgrade, and of ``systemctl restart`` as the reference."""
-
-    by_set: list[Restart]
-    by_upgrade: list[Restart]
-    by_systemctl: list[Restart]
-
-
-def run(rounds: int = ROUNDS) -> HostRestartResult:
+def run(rounds: int = ROUNDS) -> Figures:
     """Boot two hosts with the package, and replace their nodes in turns.
 
     Raises:
@@ -65,7 +50,7 @@ def run(rounds: int = ROUNDS) -> HostRestartResult:
         raise WeftError(str(err)) from err
 
 
-def _measure_rounds(one: Machine, two: Machine, rounds: int) -> HostRestartResult:
+def _measure_rounds(one: Machine, two: Machine, rounds: int) -> Figures:
     one.run("weft", "launch", "--detach")
     two.shell(one.run("weft", "invite"))
     addresses = {}
@@ -73,20 +58,44 @@ def _measure_rounds(one: Machine, two: Machine, rounds: int) -> HostRestartResul
         shutil.copy(roots.package(), host.path(_PACKAGE))
         host.run("ip", "netns", "add", _CONTAINER)
         addresses[host] = host.run("weft", "attach", _CONTAINER).strip()
-    result = HostRestartResult([], [], [])
+    gaps_ms: Rounds = {}
+    durations_s: Rounds = {}
     for number in range(rounds):
         changed, other = (one, two) if number % 2 else (two, one)
-        for restarts, command in (
-            (result.by_set, f"weft set --metrics-addr 127.0.0.1:{7000 + number}"),
-            (result.by_upgrade, f"dpkg --install {_PACKAGE}"),
-            (result.by_systemctl, "systemctl restart weft"),
+        for name, command in (
+            ("set", f"weft set --metrics-addr 127.0.0.1:{7000 + number}"),
+            ("upgrade", f"dpkg --install {_PACKAGE}"),
+            ("systemctl", "systemctl restart weft"),
         ):
-            restarts.append(_measure(changed, command, other, addresses[changed]))
-    return result
+            gap_ms, duration_s = _measure(changed, command, other, addresses[changed])
+            add_round(gaps_ms, {name: gap_ms})
+            add_round(durations_s, {name: duration_s})
+    return evaluate(gaps_ms, durations_s)
 
 
-def _measure(changed: Machine, command: str, other: Machine, address: str) -> Restart:
-    """Run a command on one host, while the other host's container pings ``address``."""
+def evaluate(gaps_ms: Rounds, durations_s: Rounds) -> Figures:
+    """Return the gap and the duration of each command, and the worse handover of each round."""
+    figures = Figures()
+    worse = list(map(max, gaps_ms["set"], gaps_ms["upgrade"], strict=True))
+    text = "longest gap of an encrypted ping during weft set or an upgrade, the worse"
+    figures.median("host_restart_gap_ms", worse, text, at_most(200), "0 ms")
+    commands = {
+        "set": "weft set",
+        "upgrade": "an upgrade of the package",
+        "systemctl": "systemctl restart weft",
+    }
+    for name, what in commands.items():
+        figures.median(f"host_{name}_gap_ms", gaps_ms[name], f"the gap during {what}", form="0 ms")
+    for name, what in commands.items():
+        figures.median(f"host_{name}_s", durations_s[name], f"duration of {what}", form="0.0 s")
+    return figures
+
+
+def _measure(changed: Machine, command: str, other: Machine, address: str) -> tuple[float, float]:
+    """Run a command on one host, while the other host's container pings ``address``.
+
+    Return the longest time without a reply in ms, and the command's duration in s.
+    """
     file = other.path(_REPLIES_FILE)
 
     def replies() -> int:
@@ -111,7 +120,7 @@ def _measure(changed: Machine, command: str, other: Machine, address: str) -> Re
     _check_encrypted(changed)
     silence = Silence()
     silence.add(file.read_text(encoding="utf-8"), end_s)
-    return Restart(silence.longest_s * 1e3, command_s)
+    return silence.longest_s * 1e3, command_s
 
 
 def _main_pid(host: Machine) -> int:

@@ -1,89 +1,65 @@
 """A benchmark of a node's start, of the restarts of its processes, and of its idle memory.
 
-An earlier release is measured for comparison. docs/benchmarks/method.md describes the method.
+docs/benchmarks/method.md describes the method.
 """
 
 from __future__ import annotations
 
-import compileall
 import os
-import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, Literal
 
 import anyio
-import msgspec
 
+from bench.figures import Figures, Rounds
 from bench.system import usage
-from tests import releases
+from bench.system.load import add_round
 from weftnet.base.errors import WeftError
 from weftnet.lab.host import READY_TIMEOUT_S, Host
 from weftnet.lab.lab import Lab
 
-REFERENCE: Final = "f00b6b0"
 ROUNDS: Final = 7
 #: A node is idle so long after it was ready.
 _SETTLE_S: Final = 2.0
 
 
-class StartCosts(msgspec.Struct):
-    """The measurements of one node, by the keys of their figures."""
-
-    start_cpu_s: float
-    node_pss_mb: float
-    #: From launch to the end of the first HTTP request, with all that the start has put off.
-    in_use_cpu_s: float
-    in_use_pss_mb: float
-    router_restart_cpu_s: float
-    control_restart_cpu_s: float
-
-
-class NodeStartResult(msgspec.Struct):
-    """The costs by round. Without the git history ``reference`` is empty."""
-
-    ours: list[StartCosts]
-    reference: list[StartCosts]
-
-
-async def run(rounds: int = ROUNDS) -> NodeStartResult:
-    """Start nodes of this tree and of the reference in turns.
+async def run(rounds: int = ROUNDS) -> Figures:
+    """Start a new node in each round.
 
     Raises:
         WeftError: the lab does not work.
     """
-    code = None
-    if releases.is_in_history(REFERENCE):
-        code = await releases.built(REFERENCE, optimised=True)
-        compileall.compile_dir(code, quiet=2)  # as an installation has it
-    else:
-        print(f"the ratios need git, and a clone that has the commit {REFERENCE}", file=sys.stderr)
-    result = NodeStartResult([], [])
+    found: Rounds = {}
     for _ in range(rounds):
-        result.ours.append(await _measure(None))
-        if code is not None:
-            result.reference.append(await _measure(code))
-    return result
+        add_round(found, await _measure())
+    figures = Figures()
+    for key, text, form in (
+        ("start_cpu_s", "CPU time of a node from launch to ready", "0.00 s"),
+        ("in_use_cpu_s", "the same up to the first HTTP response", "0.00 s"),
+        ("router_restart_cpu_s", "CPU time for a router's restart", "0.00 s"),
+        ("control_restart_cpu_s", "CPU time for control's restart", "0.00 s"),
+        ("node_pss_mb", "PSS of an idle node's processes", "0 MB"),
+        ("in_use_pss_mb", "the same after an HTTP request", "0 MB"),
+    ):
+        figures.median(key, found[key], text, form=form)
+    return figures
 
 
-async def _measure(code: Path | None) -> StartCosts:
+async def _measure() -> dict[str, float]:
     async with Lab(1, containers=0) as lab:
         host = lab.hosts[0]
-        host.code = code
         await host.start_weft(peers=[], attach=False)
         supervisor = host.pids("launch")[0]
-        start_s = _cpu_s(supervisor)
+        found = {"start_cpu_s": _cpu_s(supervisor)}
         await anyio.sleep(_SETTLE_S)
-        idle_mb = usage.joint_rss_mb(usage.tree(supervisor))
-        await host.report()
-        return StartCosts(
-            start_s,
-            idle_mb,
-            _cpu_s(supervisor),
-            usage.joint_rss_mb(usage.tree(supervisor)),
-            await _restart_s(host, supervisor, "router"),
-            await _restart_s(host, supervisor, "control"),
-        )
+        found["node_pss_mb"] = usage.joint_rss_mb(usage.tree(supervisor))
+        await host.report()  # the node now loads all that its start has put off
+        found["in_use_cpu_s"] = _cpu_s(supervisor)
+        found["in_use_pss_mb"] = usage.joint_rss_mb(usage.tree(supervisor))
+        found["router_restart_cpu_s"] = await _restart_s(host, supervisor, "router")
+        found["control_restart_cpu_s"] = await _restart_s(host, supervisor, "control")
+    return found
 
 
 async def _restart_s(host: Host, supervisor: int, role: Literal["control", "router"]) -> float:

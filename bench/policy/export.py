@@ -15,9 +15,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any, Final
 
-import msgspec
 import yaml
 
+from bench.figures import Figures, at_most
 from weftnet.base.errors import WeftError
 
 POD_COUNT: Final = 5000
@@ -35,21 +35,13 @@ sys.exit(code)
 """
 
 
-class ExportResult(msgspec.Struct):
-    """The file's size, the command's peak memory and its processor time, by the file's format."""
-
-    file_mb: dict[str, float]
-    rss_mb: dict[str, float]
-    cpu_s: dict[str, float]
-
-
-def run(pod_count: int = POD_COUNT) -> ExportResult:
-    """Ask about one connection with an export in YAML, and with one in JSON.
+def run(pod_count: int = POD_COUNT) -> Figures:
+    """Ask about one connection with an export in YAML, and with one in JSON. The worse counts.
 
     Raises:
         WeftError: the command did not say that the connection is allowed.
     """
-    result = ExportResult({}, {}, {})
+    file_mb, rss_mb, cpu_s = {}, {}, {}
     weft = str(Path(sys.executable).with_name("weft"))
     for name, pieces in (("yaml", _as_yaml), ("json", _as_json)):
         with tempfile.NamedTemporaryFile("w", encoding="utf-8", suffix=f".{name}") as file:
@@ -59,11 +51,16 @@ def run(pod_count: int = POD_COUNT) -> ExportResult:
             done = subprocess.run([*argv, *_QUERY], capture_output=True, text=True, check=False)
             if done.returncode != 0 or "NetworkPolicy space-0/app-1" not in done.stderr:
                 raise WeftError(f"export: {done.stderr[-300:]}")
-            rss_kib, cpu_s = done.stdout.split()
-            result.file_mb[name] = file.tell() / 1e6
-            result.rss_mb[name] = int(rss_kib) * 1024 / 1e6
-            result.cpu_s[name] = float(cpu_s)
-    return result
+            rss_kib, seconds = done.stdout.split()
+            file_mb[name] = file.tell() / 1e6
+            rss_mb[name] = int(rss_kib) * 1024 / 1e6
+            cpu_s[name] = float(seconds)
+    figures = Figures(details={"file_mb": file_mb, "rss_mb": rss_mb, "cpu_s": cpu_s})
+    what = f"of weft policy explain on an export of {pod_count:,} pods"
+    peak_mb = max(rss_mb.values())
+    figures.put("explain_5000_rss_mb", peak_mb, f"peak memory {what}", at_most(300), "0.00 MB")
+    figures.put("explain_5000_s", max(cpu_s.values()), f"processor time {what}", form="0.00 s")
+    return figures
 
 
 def _as_yaml(pod_count: int) -> Iterator[str]:

@@ -19,9 +19,9 @@ from pathlib import Path
 from typing import Any, Final
 
 import anyio
-import msgspec
 
-from bench.environment import ROOT
+from bench.environment import BUILD
+from bench.figures import Figures, Rounds, at_least, at_most
 from bench.policy.cluster import (
     LOCAL,
     POLICY_COUNT,
@@ -44,7 +44,6 @@ from weftnet.lab.lab import Lab
 from weftnet.linux.packet_filter.nft_events import NftEvents
 from weftnet.policy.knowledge.snapshot import FILE
 
-BUILD: Final = ROOT / "build" / "bench"
 POD_COUNT: Final = 5000
 ROUNDS: Final = 9
 SECONDS: Final = 4
@@ -61,18 +60,7 @@ NONE: Final = "none"
 ALL: Final = "all"
 
 
-class PolicyResult(msgspec.Struct):
-    """The measurements; those of rounds by NONE and ALL."""
-
-    tcp1_gbps: dict[str, list[float]]
-    connections_per_s: dict[str, list[float]]
-    change_ms: list[float]
-    full_s: float
-    rss_mb: float
-    first_syn_percent: float = 0.0
-
-
-async def run() -> PolicyResult:
+async def run(rounds: int = ROUNDS) -> Figures:
     """Measure everything.
 
     Raises:
@@ -80,7 +68,7 @@ async def run() -> PolicyResult:
     """
     tool = load.build_tool("tcp_connect", BUILD)
     async with _bench(tool) as baseline, _bench(tool) as bench:
-        return await bench.measure([await baseline.build(NONE), await bench.build(ALL)])
+        return await bench.measure([await baseline.build(NONE), await bench.build(ALL)], rounds)
 
 
 @asynccontextmanager
@@ -116,22 +104,30 @@ class _Bench:
         await self._apply(policies() if variant == ALL else ())
         return load.Pair(variant, client, server)
 
-    async def measure(self, pairs: list[load.Pair]) -> PolicyResult:
+    async def measure(self, pairs: list[load.Pair], rounds: int) -> Figures:
         """Measure the traffic of both pairs, and then this cluster's receiving node."""
-        result = PolicyResult({NONE: [], ALL: []}, {NONE: [], ALL: []}, [], 0.0, 0.0)
-        for _ in range(ROUNDS):
-            gbps = await load.tcp_in_turns(pairs, streams=1, seconds=SECONDS)
-            for variant, each in gbps.items():
-                result.tcp1_gbps[variant].append(each)
-            for variant, each in (await self._connections(pairs)).items():
-                result.connections_per_s[variant].append(each)
-        receiver = self._lab.hosts[1]
-        result.change_ms = await self._changes(receiver)
-        result.first_syn_percent = await self.first_connections(pairs[-1].server)
-        result.full_s = await self._start_again(receiver)
+        tcp: Rounds = {}
+        new: Rounds = {}
+        for _ in range(rounds):
+            load.add_round(tcp, await load.tcp_in_turns(pairs, streams=1, seconds=SECONDS))
+            load.add_round(new, await self._connections(pairs))
+        figures, receiver = Figures(), self._lab.hosts[1]
+        text = "TCP, 1 stream, with 1,000 network policies and 5,000 pods ÷ without policies"
+        figures.ratio("policy_tcp1_over_none", tcp[ALL], tcp[NONE], text, at_least(0.95))
+        text = "new connections/s with 1,000 network policies ÷ without policies"
+        figures.ratio("policy_cps_over_none", new[ALL], new[NONE], text, at_least(0.9))
+        changes = await self._changes(receiver)
+        text = "from a pod's changed label to the kernel, with 1,000 policies"
+        figures.median("policy_change_ms", changes, text, at_most(100), "0.00 ms")
+        passed = await self.first_connections(pairs[-1].server)
+        text = "new pods whose first SYN passes another node's policies"
+        figures.put("policy_first_syn_percent", passed, text, at_least(95), "0.00 %")
+        text = "from a node's first start until 1,000 policies are enforced"
+        figures.put("policy_full_s", await self._start_again(receiver), text, at_most(10), "0.00 s")
         (control,) = receiver.pids("control")
-        result.rss_mb = usage.rss_mb(control)
-        return result
+        text = "resident memory of control with 1,000 policies"
+        figures.put("policy_rss_mb", usage.rss_mb(control), text, at_most(150), "0.00 MB")
+        return figures
 
     async def _apply(self, added: Sequence[dict[str, Any]]) -> None:
         """Add policies, and wait until both nodes have finished their work on them."""

@@ -14,8 +14,8 @@ from typing import Any, Final
 
 import anyio
 import anyio.to_thread
-import msgspec
 
+from bench.figures import Figures, Rounds, at_most
 from bench.policy.cluster import (
     LOCAL,
     POLICY_COUNT,
@@ -46,29 +46,28 @@ _PAUSE_S: Final = 0.05
 _SETTLE_S: Final = 3.0
 
 
-class SizeResult(msgspec.Struct):
-    """The measurements, each by round."""
-
-    large_s: list[float] = []
-    pod_start_s: list[float] = []
-    round_ms: list[float] = []
-    rss_mb: float = 0.0
-
-
-async def run() -> SizeResult:
+async def run(rounds: int = ROUNDS, pod_count: int = POD_COUNT) -> Figures:
     """Measure everything.
 
     Raises:
         WeftError: the benchmark cannot run on this machine, or a node failed.
     """
-    result = SizeResult()
-    async with _node(ROUNDS + 1) as (cluster, lab):
+    figures = Figures()
+    found: Rounds = {"enforced": [], "pod_start": []}
+    async with _node(rounds + 1) as (cluster, lab):
         attach(cluster, lab, lab.hosts[0], pod(0))
-        for number in range(1, ROUNDS + 1):
-            await _large_policy(cluster, lab, number, result)
-    async with _node(POD_COUNT) as (cluster, lab):
-        await _many_pods(cluster, lab, result)
-    return result
+        for number in range(1, rounds + 1):
+            await _large_policy(cluster, lab, number, found)
+    text = f"from a policy of {RULE_COUNT:,} rules with two ports each until it is enforced"
+    figures.median("policy_large_s", found["enforced"], text, at_most(5), "0.00 s")
+    text = "start of a pod of another namespace meanwhile"
+    figures.median("policy_large_pod_start_s", found["pod_start"], text, at_most(3), "0.00 s")
+    async with _node(pod_count) as (cluster, lab):
+        change_ms = await _many_pods(cluster, lab, rounds, pod_count)
+        figures.details["control_rss_mb"] = usage.rss_mb(lab.hosts[0].pids("control")[0])
+    text = f"CPU time for one changed pod among {pod_count:,} pods and {POLICY_COUNT:,} policies"
+    figures.median("policy_round_150k_ms", change_ms, text, at_most(5), "0.00 ms")
+    return figures
 
 
 @asynccontextmanager
@@ -83,7 +82,7 @@ async def _node(pod_count: int) -> AsyncIterator[tuple[Cluster, Lab]]:
                 yield cluster, lab
 
 
-async def _large_policy(cluster: Cluster, lab: Lab, number: int, result: SizeResult) -> None:
+async def _large_policy(cluster: Cluster, lab: Lab, number: int, seconds: Rounds) -> None:
     """Apply the large policy to the first pod, and start one of another namespace meanwhile."""
     (host,), objects = lab.hosts, cluster.api.collections[POLICIES]
 
@@ -91,7 +90,7 @@ async def _large_policy(cluster: Cluster, lab: Lab, number: int, result: SizeRes
         await anyio.sleep(_HEAD_START_S)
         begun = anyio.current_time()
         await anyio.to_thread.run_sync(attach, cluster, lab, host, pod(number))
-        result.pod_start_s.append(anyio.current_time() - begun)
+        seconds["pod_start"].append(anyio.current_time() - begun)
 
     large = _large()
     with host.call(NftEvents) as events:
@@ -100,7 +99,7 @@ async def _large_policy(cluster: Cluster, lab: Lab, number: int, result: SizeRes
             objects.put(large)
             tasks.start_soon(start)
             await tables_changed(events)
-            result.large_s.append(anyio.current_time() - begun)
+            seconds["enforced"].append(anyio.current_time() - begun)
     if "not installed" in await http_get(host, "/policy"):
         raise WeftError("the node has refused the large policy")
     objects.remove("space-0/large")
@@ -121,8 +120,8 @@ def _large() -> dict[str, Any]:
     return {"metadata": {"name": "large", "namespace": "space-0"}, "spec": spec}
 
 
-async def _many_pods(cluster: Cluster, lab: Lab, result: SizeResult) -> None:
-    """Measure all of control's CPU time, from the watch event to the kernel, for changed pods."""
+async def _many_pods(cluster: Cluster, lab: Lab, rounds: int, pod_count: int) -> list[float]:
+    """Return control's CPU time for a changed pod, from the watch event to the kernel, in ms."""
     (host,), rng = lab.hosts, random.Random(1)
     first, *others = policies()
     attach(cluster, lab, host, pod(0))  # a node watches only the peers of its own pods
@@ -139,11 +138,12 @@ async def _many_pods(cluster: Cluster, lab: Lab, result: SizeResult) -> None:
         raise WeftError("the node has refused some of the policies")
     (control,) = host.pids("control")
     with host.call(NftEvents) as events:
-        for _ in range(ROUNDS):
+        change_ms = []
+        for _ in range(rounds):
             before = usage.usage([control])
             for _ in range(CHANGES):
-                relabel(cluster, rng.randrange(LOCAL, POD_COUNT))
+                relabel(cluster, rng.randrange(LOCAL, pod_count))
                 await tables_changed(events)
                 await anyio.sleep(_PAUSE_S)
-            result.round_ms.append((usage.usage([control]) - before).cpu_ns / 1e6 / CHANGES)
-    result.rss_mb = usage.rss_mb(control)
+            change_ms.append((usage.usage([control]) - before).cpu_ns / 1e6 / CHANGES)
+    return change_ms

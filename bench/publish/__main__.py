@@ -1,4 +1,4 @@
-"""The command ``python -m bench.publish [PART]...``, which publishes ``bench/results``.
+"""The command ``python -m bench.publish [NAME]...``, which publishes ``bench/results``.
 
 Exit codes: 0 if the files were written; 1 if not, with the reason.
 """
@@ -17,9 +17,9 @@ if __name__ == "__main__":
         prog="python -m bench.publish",
         description="Write the results in bench/results into docs/benchmarks.md and README.md.",
     )
-    parser.add_argument("parts", nargs="*", metavar="PART", help="only these parts")
+    parser.add_argument("names", nargs="*", metavar="NAME", help="only these parts or measurements")
     try:
-        print("\n".join(publish(RESULTS, ROOT, parser.parse_args().parts)))
+        print(publish(RESULTS, ROOT, parser.parse_args().names))
     except WeftError as err:
         print(f"bench.publish: {err}", file=sys.stderr)
         sys.exit(1)

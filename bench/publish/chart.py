@@ -7,11 +7,10 @@ page's theme.
 
 from __future__ import annotations
 
-import statistics
-from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 from typing import Final
 from xml.etree.ElementTree import Element, SubElement, indent, tostring
+
+from bench.figures import Chart
 
 _TEXT: Final = "#767c85"
 _OURS: Final = "#2f81f7"
@@ -21,23 +20,7 @@ _PANEL_PX: Final = 175
 #: The rest of a panel is for the value behind the longest bar.
 _BAR_PX: Final = 110
 _ROW_PX: Final = 26
-
-
-@dataclass(slots=True, frozen=True)
-class Series:
-    """One measurement of several paths: the rounds by variant, and the digits to show."""
-
-    title: str
-    rounds: Mapping[str, Sequence[float]]
-    digits: int = 0
-
-    def text(self, value: float) -> str:
-        """Return a value with this series' digits."""
-        return f"{value:,.{self.digits}f}"
-
-    def median(self, variant: str) -> float:
-        """Return the median of a variant's rounds."""
-        return statistics.median(self.rounds[variant])
+_PANELS: Final = 4
 
 
 def _add(parent: Element, tag: str, text: str | None = None, **attributes: str | float) -> None:
@@ -48,13 +31,12 @@ def _add(parent: Element, tag: str, text: str | None = None, **attributes: str |
     SubElement(parent, tag, written).text = text
 
 
-def bars(
-    title: str, labels: Mapping[str, str], ours: Collection[str], panels: Sequence[Series]
-) -> str:
-    """Return a chart with a row for each variant in ``labels``, and a panel for each series.
+def bars(chart: Chart) -> str:
+    """Return a picture with a row for each variant, and a panel for each of the first series.
 
     A bar is the median and begins at zero. A line below it spans the lowest and the highest round.
     """
+    labels, panels = chart.labels, chart.series[:_PANELS]
     width, height = _LABELS_PX + _PANEL_PX * len(panels), _ROW_PX * (len(labels) + 1) + 6
     svg = Element(
         "svg",
@@ -62,7 +44,7 @@ def bars(
         | {"width": str(width), "height": str(height), "role": "img"}
         | {"font-family": "sans-serif", "font-size": "13", "fill": _TEXT},
     )
-    _add(svg, "title", title)
+    _add(svg, "title", chart.title)
     tops = {variant: _ROW_PX * row + 2 for row, variant in enumerate(labels, start=1)}
     for variant, label in labels.items():
         _add(svg, "text", label, x=_LABELS_PX - 10, y=tops[variant] + 13, text_anchor="end")
@@ -72,7 +54,7 @@ def bars(
         _add(svg, "text", series.title, x=left, y=16, font_weight="bold")
         for variant, top in tops.items():
             rounds, median = series.rounds[variant], series.median(variant)
-            colour = _OURS if variant in ours else _THEIRS
+            colour = _OURS if variant in chart.ours else _THEIRS
             low, high = left + min(rounds) * scale, left + max(rounds) * scale
             _add(svg, "rect", x=left, y=top, width=median * scale, height=16, fill=colour)
             _add(svg, "line", x1=low, x2=high, y1=top + 19, y2=top + 19, stroke=_TEXT)

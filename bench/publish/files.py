@@ -3,7 +3,7 @@
 A region lies between a line ``<!-- NAME -->`` and a line ``<!-- /NAME -->``. If a benchmark has no
 new result, its regions stay unchanged, with the date and the commit of their earlier run.
 
-The performance page names the machine of the benchmark ``system`` once. Another section names its
+The performance page names the machine of the measurement ``paths`` once. Another section names its
 machine only if that is a different one.
 """
 
@@ -14,8 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from bench.figures import Figures
-from bench.parts import PARTS
+from bench.parts import select
 from bench.publish import content
 from weftnet.base.errors import WeftError
 
@@ -74,30 +73,24 @@ def _write(root: Path, files: Mapping[Path, str]) -> None:
             raise PublishError(f"cannot write {path}: {err.strerror}") from err
 
 
-def publish(results: Path, root: Path, names: Sequence[str] = ()) -> list[str]:
+def publish(results: Path, root: Path, names: Sequence[str] = ()) -> str:
     """Write results from the directory ``results`` into the tree ``root``; return what to say.
 
-    Without ``names`` all parts are published that have a result, each with the record of its run.
+    Without ``names``, every measurement that has a result is published.
 
     Raises:
+        ConfigError: a name is unknown.
         PublishError: results or marks are missing, and no file was changed; or a write failed.
     """
-    if unknown := [name for name in names if name not in PARTS]:
-        raise PublishError(f"unknown part {unknown[0]}: give {', '.join(PARTS)} or nothing")
-    new, published, notes = content.Content(), [], []
-    for name in names or PARTS:
-        part, figures = PARTS[name], Figures()
-        result, record = part.read(results), part.read_run(results)
-        if result is not None and record is not None:
-            part.add(figures, result)
-            content.add_part(new, name, result, figures, record)
-            published.append(name)
+    new, published = content.Content(), []
+    for each in select(names):
+        if result := each.read(results):
+            new.add(each.name, result.figures, result.run)
+            published.append(each.name)
         elif names:
             raise PublishError(
-                f"there is no result of {name}; run `python -m bench {name}` as root"
+                f"there is no result of {each.name}; run `python -m bench {each.name}` as root"
             )
-        elif result is not None:
-            notes.append(f"left out {name}: its run was not recorded")
     if not published:
         raise PublishError("there are no results; run `python -m bench` as root")
     files = {PAGE.parent / name: svg for name, svg in new.charts.items()}
@@ -105,4 +98,4 @@ def publish(results: Path, root: Path, names: Sequence[str] = ()) -> list[str]:
     if new.readme:
         files[README] = _with_regions(README, _read(root, README), new.readme)
     _write(root, files)
-    return [*notes, f"published {', '.join(published)} in {', '.join(map(str, files))}"]
+    return f"published {', '.join(published)} in {', '.join(map(str, files))}"

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-import msgspec
-
+from bench.figures import Figures, Rounds, at_least
 from bench.system import load, paths
 from bench.system.load import LoadError, Pair
 from bench.system.run import Settings
@@ -25,13 +24,6 @@ _NETWORKS: Final = {
     "underlay6": ("ipv6", None),
 }
 _PASSWORD: Final = "a benchmark's password"
-
-
-class FamilyResult(msgspec.Struct):
-    """The rounds by variant: the name of a network, with "-tcp6" if the containers use IPv6."""
-
-    tcp1_gbps: dict[str, list[float]]
-    reference_gbps: dict[str, list[float]]
 
 
 async def _start(lab: Lab, name: str, first: Host, second: Host) -> list[Pair]:
@@ -59,20 +51,19 @@ def _reference(lab: Lab, ours: Pair) -> list[Pair]:
     return [Pair("vxlan6", *ends), Pair("vxlan6-tcp6", *ends, ipv6=True)]
 
 
-async def measure(settings: Settings) -> FamilyResult:
+async def measure(settings: Settings) -> Figures:
     """Build the lab, measure all variants, and remove the lab.
 
     Raises:
         WeftError: something in the lab does not work.
     """
-    result = FamilyResult({}, {})
+    tcp: Rounds = {}  # by the name of a network, with "-tcp6" if the containers use IPv6
     underlay = ["ipv6"] * 2 + [family for family, _ in _NETWORKS.values() for _ in range(2)]
     async with Lab(len(underlay), containers=0, underlay=underlay) as lab:
         await paths.track_connections(lab.hosts)
         networks = list(zip(_NETWORKS, lab.hosts[2::2], lab.hosts[3::2], strict=True))
         pairs = [pair for each in networks for pair in await _start(lab, *each)]
-        reference = _reference(lab, next(each for each in pairs if each.variant == "underlay6"))
-        pairs += reference
+        pairs += _reference(lab, next(each for each in pairs if each.variant == "underlay6"))
         for pair in pairs:
             await load.warm_up(pair, settings.turn_mb)
         for name, _, second in networks:
@@ -85,13 +76,23 @@ async def measure(settings: Settings) -> FamilyResult:
             gbps = await load.tcp_in_turns(
                 turn, streams=1, seconds=settings.tcp_s, turn_mb=settings.turn_mb
             )
-            theirs = {pair.variant: gbps.pop(pair.variant) for pair in reference}
-            load.add_round(result.reference_gbps, theirs)
-            load.add_round(result.tcp1_gbps, gbps)
-    return result
+            load.add_round(tcp, gbps)
+    figures, target = Figures(), at_least(0.9)
+    text = "TCP by IPv6 over IPv6 ÷ kernel VXLAN over IPv6"
+    figures.ratio("all6_over_vxlan6", tcp["underlay6-tcp6"], tcp["vxlan6-tcp6"], text, target)
+    text = "TCP by IPv4 over IPv6 ÷ kernel VXLAN over IPv6"
+    figures.ratio("underlay6_over_vxlan6", tcp["underlay6"], tcp["vxlan6"], text, target)
+    figures.ratio("tcp6_over_tcp4", tcp["clear-tcp6"], tcp["clear"], "TCP by IPv6 ÷ by IPv4")
+    text = "TCP by IPv6 ÷ by IPv4, AES-256-GCM"
+    figures.ratio("gcm_tcp6_over_tcp4", tcp["gcm-tcp6"], tcp["gcm"], text, target)
+    text = "TCP over an IPv6 underlay ÷ over an IPv4 one"
+    figures.ratio("underlay6_over_underlay4", tcp["underlay6"], tcp["clear"], text)
+    text = "TCP by IPv6 over IPv6 ÷ by IPv4 over IPv4"
+    figures.ratio("all6_over_all4", tcp["underlay6-tcp6"], tcp["clear"], text)
+    return figures
 
 
-async def run() -> FamilyResult:
+async def run() -> Figures:
     """Measure with the default settings.
 
     Raises:

@@ -5,12 +5,13 @@ Each variant has its own two hosts, and only one variant has traffic at a time.
 
 from __future__ import annotations
 
-from pathlib import Path
 from typing import Final
 
 import httpcore2
 import msgspec
 
+from bench.environment import BUILD
+from bench.figures import Figures, Rounds, at_least
 from bench.system import load
 from bench.system.load import LoadError, Pair
 from weftnet.lab import preflight
@@ -18,12 +19,6 @@ from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
 NETWORKS: Final = 200
-
-
-class NetworksResult(msgspec.Struct):
-    """The rounds by variant: "named" and "none", with "-local" for containers of one host."""
-
-    crr_per_s: dict[str, list[float]]
 
 
 async def _populate(lab: Lab, host: Host, count: int) -> None:
@@ -58,16 +53,15 @@ async def _start(lab: Lab, variant: str, hosts: list[Host], networks: int) -> li
     return [Pair(variant, client, remote), Pair(f"{variant}-local", client, local)]
 
 
-async def run(
-    build: Path, networks: int = NETWORKS, rounds: int = 5, turns: int = 10
-) -> NetworksResult:
+async def run(networks: int = NETWORKS, rounds: int = 5, turns: int = 10) -> Figures:
     """Build the lab, measure all variants, and remove the lab.
 
     Raises:
         WeftError: the user is not root, or something in the lab does not work.
     """
     preflight.check((*preflight.ALWAYS, "nft"))
-    tool, result = load.build_tool("tcp_rr", build), NetworksResult({})
+    tool = load.build_tool("tcp_rr", BUILD)
+    rates: Rounds = {}
     async with Lab(4, containers=0) as lab:
         pairs = await _start(lab, "named", lab.hosts[:2], networks)
         pairs += await _start(lab, "none", lab.hosts[2:], 0)
@@ -75,5 +69,11 @@ async def run(
             print(f"  networks, round {number + 1} of {rounds}", flush=True)
             turn = load.rotated(pairs, number)
             found = await load.requests_in_turns(turn, tool, turns=turns, modes=("crr",))
-            load.add_round(result.crr_per_s, found["crr"])
-    return result
+            load.add_round(rates, found["crr"])
+    figures = Figures()
+    text = f"new connections/s with {NETWORKS} named networks ÷ with none"
+    figures.ratio("crr_200_networks_over_none", rates["named"], rates["none"], text, at_least(0.9))
+    local = rates["named-local"], rates["none-local"]
+    text = "the same between containers of one host"
+    figures.ratio("local_crr_200_networks_over_none", *local, text)
+    return figures

@@ -9,15 +9,18 @@ frames pass through iptables with connection tracking.
 from __future__ import annotations
 
 import os
+import statistics
+from collections import defaultdict
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Final
 
 import anyio
-import msgspec
 
 from bench import environment
-from bench.system import load, paths, service, uplink, usage
+from bench.environment import BUILD
+from bench.figures import Chart, Figures, Rounds, Series, Table, at_least, at_most
+from bench.system import load, paths, service, tables, uplink, usage
 from bench.system.load import LoadedRtt, Pair
 from bench.system.paths import CACHE_VARIANTS, CONTAINER_MTU, MESHES, VARIANTS
 from bench.system.redis import Redis
@@ -33,8 +36,18 @@ LONE_INTERVAL_S = 0.01
 LOSS = 0.01
 #: Further payloads, next to 64 bytes. The largest fills the container's MTU.
 UDP_LARGE_PAYLOADS = (512, CONTAINER_MTU - 28)
+UDP_PAYLOADS = (load.UDP_PAYLOAD_BYTES, *UDP_LARGE_PAYLOADS)
+_UDP_HEADERS_LEN = 14 + 20 + 8
 #: Offloads switched off to imitate a network card that cannot cut VXLAN super-frames itself.
 CUT_FEATURES = ("tx-udp_tnl-segmentation", "tx-udp_tnl-csum-segmentation")
+_LABELS: Final = {
+    "raw": "bridges, no overlay",
+    "vxlan": "kernel VXLAN",
+    "weft": "Weftnet, fast path",
+    "uncached": "Weftnet, no flow cache",
+    "sleeve": "Weftnet, workers",
+    "pipeline": "Weftnet, anyio pipeline",
+}
 
 
 @dataclass(slots=True, frozen=True)
@@ -71,53 +84,6 @@ class Settings:
         return cls(rounds=int(text))
 
 
-class Idle(msgspec.Struct, frozen=True):
-    """The load of a node without traffic: CPU in percent of one core, and wake-ups by process."""
-
-    cpu_percent: float
-    wakeups_per_s: float
-    wakeups_by_process: dict[str, float]
-
-
-class LocalResult(msgspec.Struct):
-    """The measurements between two containers of one host, by variant and round."""
-
-    tcp1_gbps: dict[str, list[float]] = msgspec.field(default_factory=dict)
-    rr_per_s: dict[str, list[float]] = msgspec.field(default_factory=dict)
-    redis_per_s: dict[str, list[float]] = msgspec.field(default_factory=dict)
-
-
-class SystemResult(msgspec.Struct):
-    """All measurements by round, with units in the names. UDP rates are keyed by payload bytes.
-
-    ``host_rr_per_s`` is empty if the flow cache has no programs on the uplinks.
-    """
-
-    tcp1_gbps: dict[str, list[float]]
-    tcp4_gbps: dict[str, list[float]]
-    rr_per_s: dict[str, list[float]]
-    crr_per_s: dict[str, list[float]]
-    redis_per_s: dict[str, list[float]]
-    service_rr_per_s: dict[str, list[float]]
-    host_rr_per_s: dict[str, list[float]]
-    local: LocalResult
-    udp_pps: dict[str, dict[int, list[float]]]
-    udp64_sent_pps: dict[str, list[float]]
-    rtt_us: dict[str, list[float]]
-    lone_rtt_us: dict[str, list[float]]
-    loss_gbps: dict[str, list[float]]
-    tcp1_cut_gbps: dict[str, list[float]]
-    router_cores_per_gbps: list[float]
-    idle: list[Idle]
-    router_rss_mb: list[float]
-    settings: dict[str, Any]
-    under_load: LoadedRtt
-
-
-def _empty() -> dict[str, list[float]]:
-    return {variant: [] for variant in VARIANTS}
-
-
 class SystemBench:
     """One run of the benchmark in a lab, which prints a line for each step."""
 
@@ -129,85 +95,159 @@ class SystemBench:
         self.redis = Redis(build_dir)
         self.settings = settings
         self.pairs = paths.between_hosts(lab)
-        self.result = SystemResult(
-            tcp1_gbps=_empty(),
-            tcp4_gbps=_empty(),
-            rr_per_s=_empty(),
-            crr_per_s=_empty(),
-            redis_per_s=_empty(),
-            service_rr_per_s={},
-            host_rr_per_s={},
-            local=LocalResult(),
-            udp_pps={
-                name: {size: [] for size in (load.UDP_PAYLOAD_BYTES, *UDP_LARGE_PAYLOADS)}
-                for name in VARIANTS
-            },
-            udp64_sent_pps=_empty(),
-            rtt_us=_empty(),
-            lone_rtt_us={"sleeve": [], "socat": []},
-            loss_gbps=_empty(),
-            tcp1_cut_gbps=_empty(),
-            router_cores_per_gbps=[],
-            idle=[],
-            router_rss_mb=[],
-            settings={},
-            under_load=LoadedRtt(),
-        )
+        self.figures = Figures()
+        self._next_to_vxlan = self.figures.under("vxlan-ratios")
+        self._next_to_uncached = self.figures.under("cache-ratios")
+        self._latency = self.figures.under("latency")
 
-    async def run(self) -> SystemResult:
+    async def run(self) -> Figures:
         """Run all measurements."""
-        self.result.settings = await self._describe()
-        for pair in self.pairs.values():
-            await load.warm_up(pair, self.settings.turn_mb)
-        for number in range(self.settings.rounds):
-            print(f"  round {number + 1} of {self.settings.rounds}", flush=True)
-            for pair in self._in_turn(number, VARIANTS):
-                await self._measure(pair)
-            await self._tcp(self._in_turn(number, VARIANTS), 1, self.result.tcp1_gbps)
-            await self._tcp(self._in_turn(number, VARIANTS), 4, self.result.tcp4_gbps)
-            await self._requests(self._in_turn(number, VARIANTS))
-            await load.rtt_under_load(
-                self._in_turn(number, VARIANTS),
-                count=self.settings.pings,
-                into=self.result.under_load,
-            )
-        self.result.router_rss_mb = [
-            max(usage.rss_peak_mb(pid) for pid in host.pids("router"))
-            for name in MESHES
-            for host in paths.hosts(self.lab, name)
-        ]
+        await self._describe()
+        await self._between_hosts()
         await self._hosts()
         await self._local()
         await self._cut()
         await self._lone_frames()
-        print("  loss", flush=True)
-        self.lab.set_loss(LOSS)
-        for number in range(self.settings.rounds):
-            for pair in self._in_turn(number, ("raw", "weft", "sleeve")):
-                gbps = await load.tcp_gbps(pair, streams=1, seconds=self.settings.loss_s)
-                self.result.loss_gbps[pair.variant].append(gbps)
-        self.lab.set_loss(0.0)
-        print("  idle", flush=True)
-        self.result.idle = await self._idle()
+        await self._loss()
+        await self._idle()
         await self._service()  # last, since its rules stay
-        return self.result
+        return self.figures
 
-    async def _tcp(self, pairs: list[Pair], streams: int, into: dict[str, list[float]]) -> None:
+    async def _between_hosts(self) -> None:
+        """Measure every path between two hosts, and what the routers need for that."""
+        settings, found, under_load = self.settings, defaultdict[str, Rounds](dict), LoadedRtt()
+        for pair in self.pairs.values():
+            await load.warm_up(pair, settings.turn_mb)
+        for number in range(settings.rounds):
+            print(f"  round {number + 1} of {settings.rounds}", flush=True)
+            pairs = self._in_turn(number, VARIANTS)
+            for pair in pairs:
+                for name, value in (await self._one_path(pair)).items():
+                    load.add_round(found[name], {pair.variant: value})
+            await self._tcp(pairs, 1, found["tcp1"])
+            await self._tcp(pairs, 4, found["tcp4"])
+            rates = await load.requests_in_turns(pairs, self.rr_tool, turns=settings.request_turns)
+            rates["redis"] = await self.redis.requests_per_s(
+                pairs, requests=settings.redis_requests
+            )
+            for name, by_variant in rates.items():
+                load.add_round(found[name], by_variant)
+            await load.rtt_under_load(pairs, count=settings.pings, into=under_load)
+        self._state_streams(found)
+        self._state_udp({size: found[f"udp{size}"] for size in UDP_PAYLOADS})
+        self._state_round_trips(found["rtt"], under_load)
+        self._state_routers(found["router_cores"]["weft"])
+        self.figures.details["udp64_sent_pps"] = found["udp64_sent"]
+        series = [
+            Series(tables.TCP1, found["tcp1"], 1),
+            Series(tables.RR, found["rr"]),
+            Series(tables.CRR, found["crr"]),
+            Series(tables.REDIS, found["redis"]),
+            Series("TCP, 4 streams, Gbit/s", found["tcp4"], 1),
+            *(Series(tables.UDP.format(size), found[f"udp{size}"]) for size in UDP_PAYLOADS),
+        ]
+        self.figures.charts["unencrypted"] = Chart("Unencrypted paths", _LABELS, [*MESHES], series)
+
+    async def _one_path(self, pair: Pair) -> dict[str, float]:
+        """Return one round of the measurements in which the paths do not take turns."""
+        settings = self.settings
+        rtt_us = await load.rtt_us(pair, count=settings.pings, interval_s=settings.ping_interval_s)
+        found = {"rtt": rtt_us}
+        if pair.variant == "weft":
+            before = self._router_cpu_ns()
+            gbps = await load.tcp_gbps(pair, streams=1, seconds=1)
+            found["router_cores"] = (self._router_cpu_ns() - before) / 1e9 / gbps
+        for size in UDP_PAYLOADS:
+            seconds = settings.udp_large_s if size in UDP_LARGE_PAYLOADS else settings.udp_s
+            rate = await load.udp_pps(pair, self.udp_tool, payload=size, seconds=seconds)
+            found[f"udp{size}"], found[f"udp{size}_sent"] = rate.received_pps, rate.sent_pps
+        return found
+
+    def _state_streams(self, found: dict[str, Rounds]) -> None:
+        for name, unit, text, target in (
+            ("tcp1", "gbps", "TCP, 1 stream", at_least(1.1, aim=1.3)),
+            ("tcp4", "gbps", "TCP, 4 streams", at_least(1.1, aim=1.3)),
+            ("rr", "per_s", "requests/s", at_least(1.25, aim=1.45)),
+            ("crr", "per_s", "new connections/s", at_least(0.85, aim=1.0)),
+            ("redis", "per_s", "Redis, requests/s", None),
+        ):
+            self.figures.medians(f"{name}_{{}}_{unit}", found[name])
+            sides = found[name]["weft"], found[name]["vxlan"]
+            self._next_to_vxlan.ratio(
+                f"{name}_over_vxlan", *sides, f"{text} ÷ kernel VXLAN", target
+            )
+        tcp = found["tcp1"]
+        for variant, target in (("sleeve", at_least(0.36, aim=0.5)), ("pipeline", None)):
+            text = f"TCP, 1 stream, {' '.join(MESHES[variant])} ÷ kernel VXLAN"
+            key = f"{variant}_tcp1_over_vxlan"
+            self._next_to_vxlan.ratio(key, tcp[variant], tcp["vxlan"], text, target)
+        self.figures.ratio("tcp1_over_raw", tcp["weft"], tcp["raw"])
+        for name, text, target in (
+            ("tcp1", "TCP, 1 stream", None),
+            ("rr", "requests/s", None),
+            ("crr", "new connections/s", at_least(0.97)),
+        ):
+            sides = found[name]["weft"], found[name]["uncached"]
+            key = f"{name}_over_uncached"
+            self._next_to_uncached.ratio(key, *sides, f"{text} ÷ with --no-flow-cache", target)
+
+    def _state_udp(self, pps: dict[int, Rounds]) -> None:
+        for size, rates in pps.items():
+            self._next_to_vxlan.ratio(
+                f"udp{size}_pps_over_vxlan",
+                rates["weft"],
+                rates["vxlan"],
+                f"UDP, {size:,} bytes, received packets/s ÷ kernel VXLAN",
+                None if size in UDP_LARGE_PAYLOADS else at_least(2.3),
+            )
+        self._next_to_vxlan.lowest(
+            "udp_large_over_vxlan",
+            [f"udp{size}_pps_over_vxlan" for size in UDP_LARGE_PAYLOADS],
+            "UDP, the worse of 512 and 1,382 bytes ÷ kernel VXLAN",
+            at_least(1.0),
+        )
+        self.figures.medians("udp64_{}_pps", pps[load.UDP_PAYLOAD_BYTES])
+        frames = {size + _UDP_HEADERS_LEN: rates for size, rates in pps.items()}
+        self.figures.curves["Between two containers: UDP, no segmentation offload"] = {
+            variant: [
+                (size, statistics.median(rates[variant]) * size * 8 / 1e9)
+                for size, rates in frames.items()
+            ]
+            for variant in VARIANTS
+        }
+
+    def _state_round_trips(self, rtt_us: Rounds, under_load: LoadedRtt) -> None:
+        for key, other, name, target in (
+            ("rtt_over_vxlan_us", "vxlan", "kernel VXLAN", at_most(30, aim=10)),
+            ("rtt_added_us", "raw", "raw veth", at_most(200, aim=80)),
+        ):
+            text = f"ping round trip − {name}'s"
+            self._latency.difference(key, rtt_us["weft"], rtt_us[other], text, target, "0 µs")
+        self.figures.medians("rtt_{}_us", rtt_us)
+        self.figures.medians("loaded_rtt_{}_us", under_load.loaded_us)
+        self.figures.tables["loaded"] = tables.under_load(_LABELS, under_load)
+
+    def _state_routers(self, cores_per_gbps: list[float]) -> None:
+        text = "CPU of both routers while TCP flows, cores per Gbit/s"
+        self.figures.median("router_cores_per_gbps", cores_per_gbps, text, at_most(0.01), "0.0000")
+        peaks = [
+            max(usage.rss_peak_mb(pid) for pid in host.pids("router"))
+            for name in MESHES
+            for host in paths.hosts(self.lab, name)
+        ]
+        text = "highest resident memory of a router in the whole run"
+        target = at_most(80, aim=50)
+        self.figures.put("router_rss_mb", max(peaks), text, target, "0.0 MB", rounds=peaks)
+
+    async def _tcp(self, pairs: list[Pair], streams: int, into: Rounds) -> None:
         found = await load.tcp_in_turns(
             pairs, streams=streams, seconds=self.settings.tcp_s, turn_mb=self.settings.turn_mb
         )
         load.add_round(into, found)
 
-    async def _requests(self, pairs: list[Pair]) -> None:
-        found = await load.requests_in_turns(pairs, self.rr_tool, turns=self.settings.request_turns)
-        load.add_round(self.result.rr_per_s, found["rr"])
-        load.add_round(self.result.crr_per_s, found["crr"])
-        rates = await self.redis.requests_per_s(pairs, requests=self.settings.redis_requests)
-        load.add_round(self.result.redis_per_s, rates)
-
-    async def _close_requests(self, pairs: list[Pair]) -> dict[str, list[float]]:
+    async def _close_requests(self, pairs: list[Pair]) -> Rounds:
         """Return all rounds of requests per second of variants that may differ little."""
-        rounds: dict[str, list[float]] = {}
+        rounds: Rounds = {}
         for number in range(self.settings.rounds):
             found = await load.requests_in_turns(
                 load.rotated(pairs, number),
@@ -218,16 +258,33 @@ class SystemBench:
             load.add_round(rounds, found["rr"])
         return rounds
 
+    def _add_cache_row(self, label: str, rounds: Rounds) -> None:
+        table = self.figures.tables.setdefault(
+            "cache", Table([tables.RR, "Flow cache", "`--no-flow-cache`"])
+        )
+        medians = (statistics.median(rounds[name]) for name in CACHE_VARIANTS)
+        table.rows.append([label, *(f"{each:,.0f}" for each in medians)])
+
     async def _hosts(self) -> None:
         """Measure what the flow cache's programs on the uplinks cost the hosts' own traffic."""
         print("  host to host", flush=True)
         pairs = [
             Pair(name, *map(load.as_end, paths.hosts(self.lab, name))) for name in CACHE_VARIANTS
         ]
-        if await self._only_cached_is_hooked():
-            rounds = await self._close_requests(pairs)
-            if await self._only_cached_is_hooked():
-                self.result.host_rr_per_s = rounds
+        if not await self._only_cached_is_hooked():
+            return
+        rates = await self._close_requests(pairs)
+        if not await self._only_cached_is_hooked():
+            return
+        self._next_to_uncached.ratio(
+            "host_rr_over_unhooked",
+            rates["weft"],
+            rates["uncached"],
+            "the hosts' own requests/s, with the flow cache's programs on the uplink ÷ without",
+            at_least(0.95, aim=1.0),
+        )
+        self.figures.medians("host_rr_{}_per_s", rates)
+        self._add_cache_row("From host to host, outside the overlay", rates)
 
     async def _only_cached_is_hooked(self) -> bool:
         """Return True if uplinks have programs in both directions with the cache, else none."""
@@ -242,8 +299,8 @@ class SystemBench:
     async def _local(self) -> None:
         """Measure between two containers of one host."""
         print("  on one host", flush=True)
-        settings, local = self.settings, self.result.local
-        pairs = paths.on_one_host(self.lab)
+        settings, pairs = self.settings, paths.on_one_host(self.lab)
+        tcp, rr, redis = Series(tables.TCP1, {}, 1), Series(tables.RR, {}), Series(tables.REDIS, {})
         for pair in pairs:
             await load.warm_up(pair, settings.turn_mb)
         for number in range(settings.rounds):
@@ -251,13 +308,24 @@ class SystemBench:
             gbps = await load.tcp_in_turns(
                 turn, streams=1, seconds=settings.local_tcp_s, turn_mb=settings.turn_mb
             )
-            load.add_round(local.tcp1_gbps, gbps)
+            load.add_round(tcp.rounds, gbps)
             found = await load.requests_in_turns(
                 turn, self.rr_tool, turns=settings.request_turns, modes=["rr"]
             )
-            load.add_round(local.rr_per_s, found["rr"])
+            load.add_round(rr.rounds, found["rr"])
             rates = await self.redis.requests_per_s(turn, requests=settings.redis_requests)
-            load.add_round(local.redis_per_s, rates)
+            load.add_round(redis.rounds, rates)
+        figures = self.figures.under("local-ratios")
+        for name, unit, rounds, what in (
+            ("tcp1", "gbps", tcp.rounds, "TCP, 1 stream"),
+            ("rr", "per_s", rr.rounds, "requests/s"),
+            ("redis", "per_s", redis.rounds, "Redis, requests/s"),
+        ):
+            text = f"on one host: {what} ÷ a plain bridge"
+            figures.ratio(f"local_{name}_over_bridge", rounds["weft"], rounds["bridge"], text)
+            figures.medians(f"local_{name}_{{}}_{unit}", rounds)
+        labels = {"bridge": "plain bridge"} | {name: _LABELS[name] for name in CACHE_VARIANTS}
+        figures.charts["local"] = Chart("On one host", labels, [*MESHES], [tcp, rr, redis])
 
     async def _service(self) -> None:
         """Measure requests to a ClusterIP Service, with the flow cache and without."""
@@ -267,11 +335,21 @@ class SystemBench:
             for name in CACHE_VARIANTS
         ]
         await anyio.sleep(RULES_SETTLE_S)
-        self.result.service_rr_per_s = await self._close_requests(pairs)
+        rates = await self._close_requests(pairs)
+        self._next_to_uncached.ratio(
+            "service_rr_over_uncached",
+            rates["weft"],
+            rates["uncached"],
+            "requests/s to a ClusterIP Service ÷ with --no-flow-cache",
+            at_least(1.15, aim=1.5),
+        )
+        self.figures.medians("service_rr_{}_per_s", rates)
+        self._add_cache_row("From a container to a ClusterIP Service", rates)
 
     async def _lone_frames(self) -> None:
         """Measure round trips through the routers, and through the simplest tunnel program."""
         print("  next to socat", flush=True)
+        rtt_us: Rounds = {}
         async with references.socat_pair(self.lab, CONTAINER_MTU) as ends:
             for end in ends:
                 paths.pass_iptables(end.host, "socat")
@@ -281,15 +359,38 @@ class SystemBench:
                 found = await load.rtt_in_turns(
                     pairs, count=self.settings.pings, interval_s=LONE_INTERVAL_S
                 )
-                load.add_round(self.result.lone_rtt_us, found)
+                load.add_round(rtt_us, found)
+        text = "ping round trip, --no-fastdp ÷ a TAP tunnel by socat, 100 pings/s"
+        target = at_most(1.0, aim=0.7)
+        self._latency.ratio("rtt_over_socat", rtt_us["sleeve"], rtt_us["socat"], text, target)
+        self.figures.medians("lone_rtt_{}_us", rtt_us)
+
+    async def _loss(self) -> None:
+        """Measure TCP while the underlay loses packets."""
+        print("  loss", flush=True)
+        tcp: Rounds = {}
+        self.lab.set_loss(LOSS)
+        for number in range(self.settings.rounds):
+            for pair in self._in_turn(number, ("raw", "weft", "sleeve")):
+                gbps = await load.tcp_gbps(pair, streams=1, seconds=self.settings.loss_s)
+                load.add_round(tcp, {pair.variant: gbps})
+        self.lab.set_loss(0.0)
+        text = "TCP with 1 % underlay loss ÷ raw veth with the same loss"
+        target = at_least(0.5, aim=0.9)
+        self._latency.ratio("loss1_tcp_over_raw", tcp["weft"], tcp["raw"], text, target)
+        self.figures.medians("loss1_tcp1_{}_gbps", tcp)
 
     async def _cut(self) -> None:
         """Measure TCP while the kernel has to cut the super-frames of VXLAN itself."""
         print("  without tunnel offload", flush=True)
+        tcp: Rounds = {}
         await self._set_tunnel_offload("off")
         for number in range(self.settings.rounds):
-            await self._tcp(self._in_turn(number, ("vxlan", "weft")), 1, self.result.tcp1_cut_gbps)
+            await self._tcp(self._in_turn(number, ("vxlan", "weft")), 1, tcp)
         await self._set_tunnel_offload("on")
+        text = "TCP, 1 stream ÷ kernel VXLAN, both without the uplinks' tunnel offload"
+        sides = tcp["weft"], tcp["vxlan"]
+        self._next_to_vxlan.ratio("tcp1_over_vxlan_cut", *sides, text, at_least(0.9))
 
     async def _set_tunnel_offload(self, value: str) -> None:
         """Switch tunnel offload both with an outer checksum (reference) and without (weft)."""
@@ -300,30 +401,15 @@ class SystemBench:
     def _in_turn(self, number: int, variants: tuple[str, ...]) -> list[Pair]:
         return load.rotated([self.pairs[name] for name in variants], number)
 
-    async def _measure(self, pair: Pair) -> None:
-        name, settings, result = pair.variant, self.settings, self.result
-        result.rtt_us[name].append(
-            await load.rtt_us(pair, count=settings.pings, interval_s=settings.ping_interval_s)
-        )
-        if name == "weft":
-            before = self._router_cpu_ns()
-            gbps = await load.tcp_gbps(pair, streams=1, seconds=1)
-            result.router_cores_per_gbps.append((self._router_cpu_ns() - before) / 1e9 / gbps)
-        for payload, rates in result.udp_pps[name].items():
-            small = payload == load.UDP_PAYLOAD_BYTES
-            seconds = settings.udp_s if small else settings.udp_large_s
-            rate = await load.udp_pps(pair, self.udp_tool, payload=payload, seconds=seconds)
-            rates.append(rate.received_pps)
-            if small:
-                result.udp64_sent_pps[name].append(rate.sent_pps)
-
     def _router_cpu_ns(self) -> int:
         """Return the CPU time of the two routers whose frames the kernel forwards."""
         return sum(
             usage.usage(host.pids("router")).cpu_ns for host in paths.hosts(self.lab, "weft")
         )
 
-    async def _idle(self) -> list[Idle]:
+    async def _idle(self) -> None:
+        """Measure the load of two nodes without traffic. The busier node counts."""
+        print("  idle", flush=True)
         await anyio.sleep(SETTLE_S)
         nodes = [_processes(host) for host in paths.hosts(self.lab, "weft")]
         before = [{role: usage.usage(pids) for role, pids in node.items()} for node in nodes]
@@ -332,34 +418,43 @@ class SystemBench:
         start = anyio.current_time()
         await anyio.sleep(self.settings.idle_s)
         elapsed_s = anyio.current_time() - start
-        found = []
+        cpu, wakeups = [], []
         for node, earlier in zip(nodes, before, strict=True):
             spent = {role: usage.usage(pids) - earlier[role] for role, pids in node.items()}
-            wakeups = {role: one.wakeups.total() / elapsed_s for role, one in spent.items()}
-            cpu_ns = sum(one.cpu_ns for one in spent.values())
-            found.append(Idle(cpu_ns / elapsed_s / 1e7, sum(wakeups.values()), wakeups))
-        return found
+            cpu.append(sum(one.cpu_ns for one in spent.values()) / elapsed_s / 1e7)
+            wakeups.append({role: one.wakeups.total() / elapsed_s for role, one in spent.items()})
+        text = "CPU of a node without traffic, of one core"
+        self.figures.put("idle_cpu_percent", max(cpu), text, at_most(0.5), "0.000 %", rounds=cpu)
+        most = max(sum(node.values()) for node in wakeups)
+        text = "wake-ups of a node without traffic"
+        self.figures.put("idle_wakeups_per_s", most, text, at_most(None, aim=0), "0.0 /s")
+        self.figures.details["idle_wakeups_per_s"] = wakeups
 
-    async def _describe(self) -> dict[str, Any]:
-        """Return the settings that affect the results, as found on the machine."""
-        client = self.pairs["weft"].client
-        shown = (await client.run("ethtool", "-k", client.interface)).stdout
-        underlay = (await client.host.run("ethtool", "-k", client.host.uplink)).stdout
-        return {
-            **self.lab.facts(),
-            "congestion_control": load.CONGESTION_CONTROL,
-            "container_mtu": client.mtu(client.interface),
-            "container_offloads": environment.parse_offloads(shown),
-            "underlay_offloads_found": environment.parse_offloads(underlay),
-            "loss_fraction": LOSS,
-            "sysctls_outside": environment.sysctls(),
-            "redis_version": self.redis.version(),
-            "rounds": self.settings.rounds,
-            "tcp_s": self.settings.tcp_s,
-            "udp_s": self.settings.udp_s,
-            "idle_s": self.settings.idle_s,
-            "overlay": (await self.lab.hosts[client.host.index - 1].connections())[0]["Overlay"],
-        }
+    async def _describe(self) -> None:
+        """Record the settings that affect the results, as found on the machine."""
+        client, lab, facts = self.pairs["weft"].client, self.lab.facts(), self.figures.facts
+        facts["runs"] = self.settings.rounds
+        facts["congestion_control"] = load.CONGESTION_CONTROL
+        facts["container_mtu"] = client.mtu(client.interface)
+        facts["underlay_mtu"] = lab["underlay_mtu"]
+        facts["bridge_nf_call_iptables"] = lab["net/bridge/bridge-nf-call-iptables"]
+        for side, listing in (
+            ("container", await client.run("ethtool", "-k", client.interface)),
+            ("underlay", await client.host.run("ethtool", "-k", client.host.uplink)),
+        ):
+            for name, state in environment.parse_offloads(listing.stdout).items():
+                facts[f"{side}_{name.replace('-', '_')}"] = state
+        self.figures.tables["settings"] = Table(
+            lead=f"Unencrypted traffic: {self.settings.rounds} rounds."
+            f" MTU: {facts['container_mtu']} in the containers,"
+            f" {facts['underlay_mtu']} on the underlay. Redis {self.redis.version()}."
+        )
+        self.figures.details.update(
+            lab=lab,
+            settings=self.settings,
+            sysctls_outside=environment.sysctls(),
+            overlay=(await self.lab.hosts[client.host.index - 1].connections())[0]["Overlay"],
+        )
 
 
 def _processes(host: Host) -> dict[str, list[int]]:
@@ -379,7 +474,7 @@ def _processes(host: Host) -> dict[str, list[int]]:
     return roles
 
 
-async def run(build_dir: Path) -> SystemResult:
+async def run() -> Figures:
     """Build the lab, run the benchmark, and remove the lab.
 
     Raises:
@@ -391,4 +486,4 @@ async def run(build_dir: Path) -> SystemResult:
     async with Lab(nodes=paths.HOSTS) as lab:
         await paths.start(lab)
         await anyio.sleep(SETTLE_S)
-        return await SystemBench(lab, build_dir, settings).run()
+        return await SystemBench(lab, BUILD, settings).run()

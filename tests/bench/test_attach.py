@@ -2,34 +2,36 @@
 
 from __future__ import annotations
 
+from itertools import product
 from pathlib import Path
 
 import pytest
+from anyio import to_thread
 
-from bench.containers import bursts, cost
+from bench.containers import bursts, cost, latency
 from bench.containers.cost import Lives, Schedule
 from bench.containers.plugins import PodNamespaces
 from bench.containers.runtime import start_node
+from bench.figures import Figures
+from tests.bench.pages import assert_fills_page
 from tests.netns.support import netns
 from weftnet.lab.lab import Lab
 
-pytestmark = [*netns(180), pytest.mark.daily]
+pytestmark = [*netns(300), pytest.mark.daily]
 
 
-async def test_both_processes_are_measured_on_both_hosts() -> None:
+async def test_times_costs_and_bursts_are_measured(tmp_path: Path) -> None:
+    figures = Figures()
+    await to_thread.run_sync(latency.measure, figures, tmp_path, 1, 2)
     schedule = Schedule(5, 0.3, 1.0, 1.0, brief=Lives(2, 2, 0.3), lasting=Lives(1, 1, 1.0))
-    costs = await cost.measure(schedule)
-    for host in (costs.few, costs.many):
-        assert [len(host.brief_ms[role]) for role in cost.ROLES] == [2, 2]
-        assert [len(host.lasting_ms[role]) for role in cost.ROLES] == [1, 1]
-        assert tuple(host.idle_ms_per_s) == cost.ROLES
-
-
-async def test_both_bursts_are_measured(tmp_path: Path) -> None:
-    assert (await bursts.with_little_cpu(5)).share == 1
-    on_slow_disk = await bursts.with_slow_disk(tmp_path, 5)
-    assert on_slow_disk.share == 1
-    assert on_slow_disk.seconds >= bursts.FLUSH_MS / 1000
+    await cost.measure(figures.under("attach-cpu"), schedule)
+    for role, count in product(cost.ROLES, (cost.FEW, cost.MANY)):
+        assert len(figures[f"attach_{role}_cpu_{count}_ms"].rounds) == 2
+        assert len(figures[f"attach_lasting_{role}_cpu_{count}_ms"].rounds) == 1
+    await bursts.measure(figures.under("bursts"), tmp_path, many=5, few=5)
+    assert figures["burst_add_share"].value == 1
+    assert figures["burst_disk_s"].value >= bursts.FLUSH_MS / 1000
+    assert_fills_page("attach", figures)
 
 
 async def test_refused_adds_lower_the_share() -> None:

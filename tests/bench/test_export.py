@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from bench.figures import Figures
-from bench.figures.kubernetes import add_export
 from bench.policy.export import run
+from tests.bench.pages import assert_fills_page
 
 
 def test_both_formats_are_measured() -> None:
-    result, figures = run(pod_count=101), Figures()
-    add_export(figures, result)
-    assert 1 < result.file_mb["yaml"] < result.file_mb["json"]
-    assert figures.values["explain_5000_rss_mb"] > 10
+    figures = run(pod_count=101)
+    file_mb = figures.details["file_mb"]
+    assert 1 < file_mb["yaml"] < file_mb["json"]
+    assert figures["explain_5000_rss_mb"].value > 10
+    assert_fills_page("export", figures)

@@ -7,11 +7,13 @@ from pathlib import Path
 import pytest
 
 from bench.ciphers import keys, limit, tunnels
-from bench.figures import Figures
-from bench.figures.datapath import add_families, add_keys, add_system
+from bench.publish.files import README
+from bench.rivals import programs
+from bench.rivals.overlays import RIVALS
 from bench.system import families, paths, redis
 from bench.system.paths import CACHE_VARIANTS, CONTAINER_MTU, MESHES, VARIANTS
-from bench.system.run import Settings, SystemBench
+from bench.system.run import UDP_PAYLOADS, Settings, SystemBench
+from tests.bench.pages import assert_fills_page
 from weftnet.lab.lab import Lab
 
 pytestmark = pytest.mark.skipif(not redis.is_available(), reason="needs redis-benchmark")
@@ -40,7 +42,7 @@ SHORT = Settings(
 async def test_every_path_is_measured(tmp_path: Path) -> None:
     async with Lab(nodes=paths.HOSTS) as lab:
         await paths.start(lab)
-        result = await SystemBench(lab, tmp_path, SHORT).run()
+        figures = await SystemBench(lab, tmp_path, SHORT).run()
         sleeve, pipeline = [
             (await paths.hosts(lab, name)[0].report())["Counters"]
             for name in ("sleeve", "pipeline")
@@ -51,35 +53,62 @@ async def test_every_path_is_measured(tmp_path: Path) -> None:
         await lab.vxlan_pair()[0].ping(lab.vxlan_pair()[1], count=1)
         assert f"dst={lab.vxlan_pair()[1].ipv4} " in reference.read("/proc/net/nf_conntrack")
     assert sleeve["direct_batches"] > pipeline["direct_batches"] == 0
+    found = figures.summary()
     for variant in VARIANTS:
-        assert result.rr_per_s[variant][0] > 0
-        assert result.crr_per_s[variant][0] > 0
-        assert result.redis_per_s[variant][0] > 100
-        assert result.tcp1_gbps[variant][0] > 0.01
-        assert result.tcp4_gbps[variant][0] > 0.01
-        assert result.rtt_us[variant][0] > 1
-        assert all(rates[0] > 100 for rates in result.udp_pps[variant].values())
-    assert all(result.service_rr_per_s[variant][0] > 0 for variant in CACHE_VARIANTS)
-    assert result.host_rr_per_s
-    for local in (result.local.tcp1_gbps, result.local.rr_per_s, result.local.redis_per_s):
-        assert all(local[variant][0] > 0 for variant in ("bridge", *CACHE_VARIANTS))
-    assert result.settings["container_mtu"] == CONTAINER_MTU
-    assert (len(result.idle), len(result.router_rss_mb)) == (2, 2 * len(MESHES))
-    figures = Figures()
-    add_system(figures, result)
-    assert figures.values["tcp1_over_vxlan"] > 0
+        assert found[f"rr_{variant}_per_s"] > 0
+        assert found[f"crr_{variant}_per_s"] > 0
+        assert found[f"redis_{variant}_per_s"] > 100
+        assert found[f"tcp1_{variant}_gbps"] > 0.01
+        assert found[f"tcp4_{variant}_gbps"] > 0.01
+        assert found[f"rtt_{variant}_us"] > 1
+        udp = figures.charts["unencrypted"].series[-len(UDP_PAYLOADS) :]
+        assert all(series.median(variant) > 100 for series in udp)
+    assert all(found[f"service_rr_{variant}_per_s"] > 0 for variant in CACHE_VARIANTS)
+    for series in figures.charts["local"].series:
+        assert all(series.median(variant) > 0 for variant in ("bridge", *CACHE_VARIANTS))
+    assert found["container_mtu"] == CONTAINER_MTU
+    assert len(figures["idle_cpu_percent"].rounds) == 2
+    assert len(figures["router_rss_mb"].rounds) == 2 * len(MESHES)
+    assert_ratios(
+        found,
+        tcp1_over_vxlan=("tcp1_weft_gbps", "tcp1_vxlan_gbps"),
+        pipeline_tcp1_over_vxlan=("tcp1_pipeline_gbps", "tcp1_vxlan_gbps"),
+        udp64_pps_over_vxlan=("udp64_weft_pps", "udp64_vxlan_pps"),
+        rr_over_uncached=("rr_weft_per_s", "rr_uncached_per_s"),
+        service_rr_over_uncached=("service_rr_weft_per_s", "service_rr_uncached_per_s"),
+        host_rr_over_unhooked=("host_rr_weft_per_s", "host_rr_uncached_per_s"),
+        local_rr_over_bridge=("local_rr_weft_per_s", "local_rr_bridge_per_s"),
+        rtt_over_socat=("lone_rtt_sleeve_us", "lone_rtt_socat_us"),
+    )
+    assert "| Unencrypted | Weftnet |" in assert_fills_page("paths", figures)[README]
+
+
+def assert_ratios(found: dict[str, float], **ratios: tuple[str, str]) -> None:
+    for key, (ours, theirs) in ratios.items():
+        assert found[key] == pytest.approx(found[ours] / found[theirs], rel=0.01, abs=1e-4), key
 
 
 @pytest.mark.netns
-@pytest.mark.timeout(300)
+@pytest.mark.timeout(900)  # the first run builds the rivals
 @pytest.mark.anyio
 @pytest.mark.daily
 async def test_every_cipher_is_measured(tmp_path: Path) -> None:
-    result = await tunnels.measure(tmp_path, SHORT, rivals=())
-    assert result.ciphers == {"plain": "none", "secretbox": "secretbox", "gcm": "aes-256-gcm"}
-    requests = (result.rr_per_s, result.crr_per_s, result.redis_per_s)
-    for measured in (result.tcp1_gbps, result.udp64_pps, *requests):
-        assert all(measured[variant][0] > 0 for variant in (*tunnels.VARIANTS, limit.VARIANT))
+    programs.build()
+    figures = await tunnels.measure(tmp_path, SHORT, RIVALS)  # raises if another cipher is agreed
+    variants = (*tunnels.VARIANTS, limit.VARIANT, *(rival.variant for rival in RIVALS))
+    for series in figures.charts["encrypted"].series:
+        assert all(series.median(variant) > 0 for variant in variants)
+    assert_ratios(
+        figures.summary(),
+        tcp1_secretbox_over_plain=("cipher_secretbox_tcp1_gbps", "cipher_plain_tcp1_gbps"),
+        udp64_gcm_over_plain=("cipher_gcm_udp64_pps", "cipher_plain_udp64_pps"),
+        gcm_tcp1_over_limit=("cipher_gcm_tcp1_gbps", "cipher_limit_tcp1_gbps"),
+        gcm_rr_over_nebula=("cipher_gcm_rr_per_s", "cipher_nebula_rr_per_s"),
+        gcm_loaded_rtt_over_idle=("cipher_gcm_loaded_rtt_us", "cipher_gcm_rtt_us"),
+    )
+    has_caveat = figures["gcm_tcp1_over_nebula"].text.endswith(" without offloads")
+    assert has_caveat == (figures.facts["nebula_offloads"] == "off")
+    assert "| Weftnet | wireguard-go |" in assert_fills_page("tunnels", figures)[README]
 
 
 @pytest.mark.netns
@@ -101,15 +130,15 @@ async def test_the_minimal_tunnel_forwards_through_conntrack(backend: str, tmp_p
 @pytest.mark.anyio
 @pytest.mark.daily
 async def test_both_families_are_measured() -> None:
-    figures = Figures()
-    add_families(figures, await families.measure(SHORT))
+    figures = await families.measure(SHORT)
+    assert_fills_page("families", figures)
     for name in (
         "all6_over_vxlan6",
         "tcp6_over_tcp4",
         "gcm_tcp6_over_tcp4",
         "underlay6_over_underlay4",
     ):
-        assert figures.values[name] > 0
+        assert figures[name].value > 0
 
 
 @pytest.mark.netns
@@ -117,8 +146,7 @@ async def test_both_families_are_measured() -> None:
 @pytest.mark.anyio
 @pytest.mark.daily
 async def test_host_keys_are_measured() -> None:
-    figures = Figures()
-    revocation = await keys.measure_revocation()
-    add_keys(figures, keys.KeysResult(await keys.measure_tcp(SHORT), [revocation]))
-    assert figures.values["keys_tcp1_over_password"] > 0
-    assert figures.values["revoke_ms"] > 0
+    figures = await keys.run(SHORT, revocations=1)
+    assert figures["keys_tcp1_over_password"].value > 0
+    assert figures["revoke_ms"].value > 0
+    assert_fills_page("keys", figures)

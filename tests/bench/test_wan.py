@@ -9,23 +9,24 @@ from pathlib import Path
 
 import pytest
 
-from bench.figures import Figures
-from bench.figures.datapath import add_wan
 from bench.system.load import build_tool
 from bench.wan import run
-from bench.wan.lines import WanSettings
-from bench.wan.run import WanResult
+from bench.wan.lines import VARIANTS, WanSettings
+from tests.bench.pages import assert_fills_page
 from weftnet.router.connections.forwarder import FRAG_TEST_S
 
 
 def test_the_worse_line_counts_for_bursts() -> None:
-    uplink = {"weft": [1.0, 0.9, 0.7], "vxlan": [0.5, 0.5, 0.5]}
-    stream = {"weft": [0.8, 1.0, 0.6], "vxlan": [1.0, 1.0, 1.0]}
-    figures = Figures()
-    add_wan(figures, WanResult({"wan_uplink_arrived": uplink, "wan_stream_arrived": stream}))
-    assert figures.values["wan_bursts_arrived"] == 0.8
-    assert figures.spread["wan_bursts_arrived"] == (0.6, 0.9)
-    assert figures.values["wan_uplink_arrived_vxlan"] == 0.5
+    keys = ("wan_reassembly_arrived", "wan_lossy_arrived", "wan_mtu_kept", "idle_pair_bytes_per_s")
+    found = {key: {variant: [1.0] for variant in VARIANTS} for key in (*keys, "route_change_ms")}
+    others = {"vxlan": [0.5] * 3, "wireguard_go": [0.4] * 3}
+    found["wan_uplink_arrived"] = {"weft": [1.0, 0.9, 0.7], **others}
+    found["wan_stream_arrived"] = {"weft": [0.8, 1.0, 0.6], **others}
+    figures = run.evaluate(found, VARIANTS)
+    assert figures["wan_bursts_arrived"].value == 0.8
+    assert figures["wan_bursts_arrived"].rounds == [0.8, 0.9, 0.6]
+    assert figures["wan_uplink_arrived_vxlan"].value == 0.5
+    assert figures.tables["wan-lines"].rows[0][2:] == ["90.0 %", "50.0 %", "40.0 %"]
 
 
 def test_the_idle_line_is_watched_for_a_whole_period_of_the_fragmentation_test() -> None:
@@ -47,9 +48,9 @@ async def test_every_line_is_measured(tmp_path: Path) -> None:
         policed_s=1,
         idle_s=12,
     )
-    figures = Figures()
-    add_wan(figures, await run.measure(short, ("weft", "vxlan")))
-    found = figures.values
+    figures = await run.measure(short, ("weft", "vxlan"))
+    assert_fills_page("wan", figures)
+    found = figures.summary()
     for key in (
         "wan_uplink_arrived",
         "wan_reassembly_arrived",
