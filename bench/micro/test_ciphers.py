@@ -1,7 +1,7 @@
 """Benchmarks of encryption and decryption alone, for each cipher, frame size and batch size.
 
 Frames are packed into datagrams as on a path with an MTU of 1500, or 9000 for the largest frames.
-Small frames share a datagram. The variant ``portable`` uses libsodium and OpenSSL, which are the
+Small frames share a datagram. The variant ``portable`` of AES-GCM uses OpenSSL, which is the
 fallback on other CPUs.
 """
 
@@ -23,6 +23,13 @@ from weftnet.native import ffi, lib
 GRO_MAX = 60_000
 KEYS = numbers(1)
 
+each_cipher = pytest.mark.parametrize(
+    ("cipher", "backend"),
+    [(Cipher.SECRETBOX, "fastest"), (Cipher.GCM, "fastest"), (Cipher.GCM, "portable")],
+    ids=lambda one: getattr(one, "label", one),
+    indirect=["backend"],
+)
+
 
 @pytest.fixture(params=FRAME_SIZES, ids=lambda size: f"{size}B")
 def size(request: pytest.FixtureRequest) -> int:
@@ -38,7 +45,7 @@ def count(request: pytest.FixtureRequest) -> int:
     return value
 
 
-@pytest.fixture(params=["fastest", "portable"])
+@pytest.fixture
 def backend(request: pytest.FixtureRequest) -> Iterator[str]:
     """Select the fastest code of this CPU, or the portable code."""
     lib.wn_cipher_set_portable(request.param == "portable")
@@ -92,7 +99,7 @@ def fill_gso_batches(rig: Rig, datagrams: list[bytes]) -> None:
 
 
 @pytest.mark.benchmark(group="seal")
-@pytest.mark.parametrize("cipher", [Cipher.SECRETBOX, Cipher.GCM], ids=lambda one: one.label)
+@each_cipher
 def test_seal(
     benchmark: BenchmarkFixture, backend: str, cipher: Cipher, size: int, count: int
 ) -> None:
@@ -112,7 +119,7 @@ def test_seal(
 
 
 @pytest.mark.benchmark(group="open")
-@pytest.mark.parametrize("cipher", [Cipher.SECRETBOX, Cipher.GCM], ids=lambda one: one.label)
+@each_cipher
 def test_open(
     benchmark: BenchmarkFixture, backend: str, cipher: Cipher, size: int, count: int
 ) -> None:
