@@ -42,7 +42,7 @@ def outcome(host: Machine, *words: str) -> dict:
 
 
 def use_earlier_unit(host: Machine) -> None:
-    """Give a host the unit of release 0.5, whose reload does not hand over."""
+    """Give a host a unit of its own, whose reload does not hand over."""
     earlier = "s|^ExecReload=.*|ExecReload=/bin/kill -HUP $MAINPID|; s|^NotifyAccess=.*||"
     host.shell(f"sed '{earlier}' /usr/lib/systemd/system/weft.service >{OWN_UNIT}")
     host.run("systemctl", "daemon-reload")
@@ -202,7 +202,7 @@ def test_a_successor_has_the_drop_ins_and_the_watchdog(
 
 
 @pytest.mark.daily
-def test_the_unit_of_an_earlier_release_is_restarted(hosts: tuple[Machine, Machine]) -> None:
+def test_a_unit_without_a_handover_is_restarted(hosts: tuple[Machine, Machine]) -> None:
     host, _ = hosts
     use_earlier_unit(host)
     host.shell("weft launch --detach; weft set --mtu 1300")

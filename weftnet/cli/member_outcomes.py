@@ -46,7 +46,7 @@ def conclude(
 
     ``typed`` are the host names on the command line.
     """
-    owners, freed = outcome.get("Owners", []), set()
+    owners, freed = outcome["Owners"], set()
     try:
         for name in owners:
             if _free_addresses(http_addr, outcome, name, gone=gone, as_json=as_json):
@@ -70,7 +70,7 @@ def _free_addresses(
     host = printable(next(each for each in outcome["Hosts"] if each.startswith(name)))
     is_asked = not as_json and is_interactive()
     question = f"Free the addresses of {host}? Only if its containers never come back"
-    was_reachable = name in outcome.get("Connected", ())
+    was_reachable = name in outcome["Connected"]
     if was_reachable or not (gone or (is_asked and typer.confirm(question, err=True))):
         notify(
             f"{host} still owns addresses; stop its containers, and only then run "
@@ -111,7 +111,7 @@ def require_confirmed(http_addr: str, outcome: dict[str, Any], risk: str) -> Non
 
     ``risk`` says what those members still do, such as "accept a revoked host".
     """
-    if error := outcome.get("WriteError"):
+    if error := outcome["WriteError"]:
         notify(f"this host enforces the change, but has yet to store it: {printable(error)}")
     if not (missing := outcome["Unconfirmed"]):
         return

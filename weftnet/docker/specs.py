@@ -80,7 +80,7 @@ def defect(found: NetworkInfo, addresses: IpamService) -> str:
 def wide_placeholder(found: NetworkInfo) -> NodeWarning | None:
     """Return a warning if a network's placeholder subnet contains real addresses.
 
-    Earlier releases gave 0.0.0.0/0 as the placeholder for a subnet that was not chosen yet. See
+    Docker may have stored 0.0.0.0/0 as the placeholder for a subnet that was not chosen yet. See
     :mod:`weftnet.docker.subnets`.
     """
     if (shown := next(filter(contains_clients, found.subnets()), None)) is None:

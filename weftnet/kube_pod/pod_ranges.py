@@ -106,7 +106,7 @@ class RangeTracker:
         self._ring_subnet = ring_subnet
         self._plan = plan
         self._peer = int(mesh.node.options.name)
-        self.peers = PeerKinds(mesh.node)
+        self._peers = PeerKinds(mesh.node)
         self._owned: list[Range] = []
         #: The owner of each token (first address of a part) of the ring, at the last update.
         self._tokens: dict[int, int] = {}
@@ -147,7 +147,7 @@ class RangeTracker:
         await anyio.sleep(min((time.thread_time() - begun_s) * _PAUSE_FACTOR, CONFIRM_S / 2))
 
     def _on_peers(self) -> None:
-        self.peers = PeerKinds(self._mesh)
+        self._peers = PeerKinds(self._mesh)
         self._updates.request()
 
     def _on_own_ranges(self, own: Iterable[tuple[int, int]]) -> None:
@@ -171,7 +171,9 @@ class RangeTracker:
         others = set(own.other_ring_addresses())
         if not others <= self._confirmed and self._policy.own.is_range_used:
             self.update()
-            await self._policy.confirmations.request(lambda: self.peers.with_records, self._publish)
+            await self._policy.confirmations.request(
+                lambda: self._peers.with_records, self._publish
+            )
             with anyio.move_on_after(CONFIRM_S):
                 await self._policy.next_round(urgent=True)
         self._confirmed |= others
@@ -204,7 +206,7 @@ class RangeTracker:
         before, nodes = self._policy.ranges, self._kube.node_cache.nodes
         pieces = self._pieces()
         owners = {peer for peer, _ in pieces}
-        outside = self.peers.outside(before.outside_peers, nodes) & owners
+        outside = self._peers.outside(before.outside_peers, nodes) & owners
         network, broadcast = range_of(self._ring_subnet)
         whole = [(network + 1, broadcast - 1)]
         whole += [range_of(self._plan.prefix)] if self._plan.prefix else []
