@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import anyio
@@ -148,12 +149,19 @@ async def test_the_smaller_of_two_stored_rings_gives_way(tmp_path: Path) -> None
             await stop(cluster, large)
             await start(cluster, small, "tuesday")
             twice = shop.start(small[0], "twice", "web")
-            await until(
-                lambda: small[0].peer_name in cluster.api.annotations()["weft/ring"],
-                "the smaller side has recorded its ring",
-            )
 
-            await start(cluster, large, "tuesday")
+            def is_recorded(seed: Host) -> bool:
+                return seed.peer_name in cluster.api.annotations()["weft/ring"]
+
+            await until(partial(is_recorded, small[0]), "the smaller side's record")
+
+            # Only running nodes count, so the larger side comes up before it meets the other.
+            lab.split(large, small)
+            for host in large:
+                cluster.join(host, f"tuesday-{host.name}")
+                cluster.start(host)
+            await until(partial(is_recorded, large[0]), "the larger side's record", timeout_s=90)
+            lab.heal()
             await have_one_ring(cluster, large[0].peer_name)
             await event(cluster, small[0], "have to be restarted", "shop/twice")
             assert not [each for each in cluster.api.events if "shop/client" in each["message"]]
