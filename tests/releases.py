@@ -26,13 +26,11 @@ from tests.tree import GIT, IS_CLONE, ROOT
 PREVIOUS: Final = "7cba2079"
 
 
-async def built(commit: str, *, optimised: bool = False) -> Path:
+async def built(commit: str) -> Path:
     """Return the tree of a commit with its C module; skip the test without git or the history."""
     require(commit)
-    key = f"{commit} {sys.version} {cffi.__version__}" + " optimised" * optimised
-    # no test measures a release's speed, and optimising takes most of the build's time
-    build = partial(_build, commit, {} if optimised else {"CFLAGS": "-O0 -g0"})
-    return await anyio.to_thread.run_sync(cached, "release", key, build)
+    key = f"{commit} {sys.version} {cffi.__version__}"
+    return await anyio.to_thread.run_sync(cached, "release", key, partial(_build, commit))
 
 
 async def shipped(commit: str) -> tuple[Path, Path]:
@@ -51,14 +49,9 @@ def packaged(commit: str) -> Path:
 
 def require(commit: str) -> None:
     """Skip the test unless this checkout has a commit."""
-    if not is_in_history(commit):
-        pytest.skip(f"needs git, and a clone that has the commit {commit}")
-
-
-def is_in_history(commit: str) -> bool:
-    """Return whether this checkout can build a commit."""
     argv = [*GIT, "cat-file", "-e", f"{commit}^{{commit}}"]
-    return IS_CLONE and subprocess.run(argv, capture_output=True, check=False).returncode == 0
+    if not IS_CLONE or subprocess.run(argv, capture_output=True, check=False).returncode:
+        pytest.skip(f"needs git, and a clone that has the commit {commit}")
 
 
 def _unpack(commit: str, tree: Path) -> None:
@@ -80,7 +73,8 @@ def _pack(commit: str, directory: Path) -> None:
     shutil.rmtree(tree)
 
 
-def _build(commit: str, flags: dict[str, str], tree: Path) -> None:
+def _build(commit: str, tree: Path) -> None:
     _unpack(commit, tree)
-    environment = {**os.environ, **flags, "WEFT_SANITIZE": "", "WEFT_WERROR": ""}
+    # no test measures a release's speed, and optimising takes most of the build's time
+    environment = {**os.environ, "CFLAGS": "-O0 -g0", "WEFT_SANITIZE": "", "WEFT_WERROR": ""}
     subprocess.run([sys.executable, "native/build.py"], cwd=tree, env=environment, check=True)
