@@ -26,7 +26,6 @@ from weftnet.contract.ipc import PathAddress, PathVerdicts, Snapshot, SnapshotDe
 from weftnet.crypto.sealed import Progress
 from weftnet.router.connections.connections import SleeveConnections
 from weftnet.router.connections.forwarder import State
-from weftnet.router.connections.static_links import StaticLinks
 from weftnet.router.control_link import ControlLink
 from weftnet.router.direct_paths.paths import DirectPaths
 from weftnet.router.fast_path.fast_path import FastPathRef
@@ -41,7 +40,7 @@ log = logging.getLogger(__name__)
 
 
 class ControlState:
-    """Updates the peer table, and with it the static links, connections, paths and fast path.
+    """Updates the peer table, and with it the connections, paths and fast path.
 
     ``emit`` sends a message to control. It is used to report the retained connections.
     """
@@ -49,14 +48,12 @@ class ControlState:
     def __init__(
         self,
         table: PeerTable,
-        static_links: StaticLinks,
         connections: SleeveConnections,
         fast: FastPathRef,
         paths: DirectPaths,
         emit: Callable[[ToControl], None],
     ) -> None:
         self._table = table
-        self._static_links = static_links
         self._connections = connections
         self._fast = fast
         self._paths = paths
@@ -128,7 +125,6 @@ class ControlState:
             self._paths.withdraw(state.connections)
         if self._table.peers != peers:
             NICKNAMES.update({name: peer.nick for name, peer in self._table.peers.items()})
-        self._static_links.update(self._table.neighbours, changed)
         self._connections.update(is_snapshot=snapshot)
         self._fast.current.offer(changed)
         self._report_retained(repeat=snapshot)

@@ -47,7 +47,6 @@ from weftnet.contract.ipc import (
     OpenPath,
     OpenStream,
     OverlayMessage,
-    PathMtuChanged,
     PathRefused,
     PathVerdicts,
     ReportRequest,
@@ -66,7 +65,6 @@ from weftnet.options.node import NO_THREADS, RouterOptions
 from weftnet.router.bridge_repair import open_port
 from weftnet.router.connections.connections import SleeveConnections
 from weftnet.router.connections.host_routes import watch_routes
-from weftnet.router.connections.static_links import StaticLinks
 from weftnet.router.connections.underlay import overlay_mtu, uplinks
 from weftnet.router.control_link import ControlLink
 from weftnet.router.control_state import ControlState
@@ -170,7 +168,6 @@ class Router:
         self._floods = FloodTable(self._datapath)
         # Without control, nobody keeps the table of receivers up to date.
         self._link.lost.connect(partial(self._limit_floods, FloodUpdate(None, replace=True)))
-        self._static_links = StaticLinks(self._datapath, settings.host, self._path_changed)
         self._connections = SleeveConnections(
             self._datapath,
             self._table,
@@ -199,7 +196,6 @@ class Router:
         )
         self._state = ControlState(
             self._table,
-            self._static_links,
             self._connections,
             self._fast,
             self._paths,
@@ -229,7 +225,6 @@ class Router:
                     handover.fill_fdb(self._datapath, self._table)
                 tasks.start_soon(keep_running, "link its router to control", self._link.run)
                 await self._state.wait_for_snapshot()
-                tasks.start_soon(self._static_links.run)
                 tasks.start_soon(self._connections.run)
                 tasks.start_soon(keep_running, "drop expired routes", self._state.expire)
                 succeed = partial(self._await_successor, tasks.cancel_scope)
@@ -330,7 +325,7 @@ class Router:
             datapath=self._datapath,
             udp=self._udp,
             box=self._box,
-            events=DatapathEvents(self._table, self._static_links, self._connections, self._paths),
+            events=DatapathEvents(self._table, self._connections, self._paths),
             packets=self._packets,
             emit=self._link.emit,
         )
@@ -447,9 +442,6 @@ class Router:
         else:
             self._state.apply(message)
 
-    def _path_changed(self, name: bytes, mtu: int, pmtu_bytes: int) -> None:
-        self._link.emit(PathMtuChanged(name, mtu, pmtu_bytes))
-
     def _report(self, request: ReportRequest) -> RouterReport:
         macs, total = mac_reports(self._datapath, self._table, request.macs_max)
         running = self._running
@@ -484,7 +476,7 @@ class Router:
     def _mtu(self) -> int:
         if mtu := self._settings.parse_mtu():
             return mtu
-        paths = self._static_links.paths() or uplinks(self._settings.host, self._settings.bridge)
+        paths = uplinks(self._settings.host, self._settings.bridge)
         cipher = Cipher.SECRETBOX if self._table.flags.is_encrypted else Cipher.NONE
         return overlay_mtu(paths, cipher)
 

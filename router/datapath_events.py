@@ -15,7 +15,6 @@ from weftnet.native import lib
 from weftnet.native.datapath import Batch, Event
 from weftnet.native.paths import is_path
 from weftnet.router.connections.connections import SleeveConnections
-from weftnet.router.connections.static_links import StaticLinks
 from weftnet.router.direct_paths.paths import DirectPaths
 from weftnet.router.fast_path.fast_path import FastPath
 from weftnet.router.peer_table import PeerTable
@@ -31,14 +30,9 @@ class DatapathEvents:
     """The handler for the events of all pipelines and workers."""
 
     def __init__(
-        self,
-        table: PeerTable,
-        static_links: StaticLinks,
-        connections: SleeveConnections,
-        paths: DirectPaths,
+        self, table: PeerTable, connections: SleeveConnections, paths: DirectPaths
     ) -> None:
         self._table = table
-        self._static_links = static_links
         self._connections = connections
         self._paths = paths
         #: The time of the last send error, by forwarder and errno.
@@ -54,8 +48,7 @@ class DatapathEvents:
                 events.append(event)
         refused = {event.forwarder for event in events if event.kind == lib.WN_EVENT_PATH_MTU}
         for forwarder in refused:
-            if not self._connections.refresh_kernel_mtu(forwarder):
-                self._static_links.refused(forwarder)
+            self._connections.refresh_kernel_mtu(forwarder)
         for event in events:
             if event.kind == lib.WN_EVENT_SPECIAL:
                 self._special(event)

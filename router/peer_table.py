@@ -45,7 +45,6 @@ from weftnet.router.retention import Retention
 
 _PORT_MAX: Final = 65535
 #: The minimum MTU of IPv4 (RFC 791).
-_MTU_MIN: Final = 68
 
 log = logging.getLogger(__name__)
 
@@ -359,13 +358,13 @@ class PeerTable:
         self, name: bytes, connection: ConnectionSpec, used: Mapping[int, Progress] | None
     ) -> None:
         before = self._applied.connections.get(name)
-        if before is not None and before.conn == connection.conn != 0:
+        if before is not None and before.conn == connection.conn:
             return  # The connection is unchanged, and heartbeats keep its address up to date.
         index, peer = self._forwarders.of[name], self._peers.of[name]
         addr, port = connection.addr, connection.port
         path = forwarder_of(peer) if name in self.pinned else None
         former = path if before is None else index
-        if former is not None and connection.conn and not addr:
+        if former is not None and not addr:
             # The new connection has no address yet. The address of the previous connection or path
             # is most likely still right. If it is not, the first heartbeat corrects it.
             stats = self._datapath.forwarder_stats(former)
@@ -554,8 +553,5 @@ def _check_connection(connection: ConnectionSpec) -> None:
         raise RemoteProtocolError(f"control link: {err}") from err
     if len(connection.key) != (0 if cipher is Cipher.NONE else lib.WN_KEY_LEN):
         raise RemoteProtocolError(f"control link: wrong key length for cipher {cipher.label}")
-    unknown = not connection.addr and connection.conn
-    if not 0 < connection.port <= _PORT_MAX and not unknown:
+    if connection.addr and not 0 < connection.port <= _PORT_MAX:
         raise RemoteProtocolError(f"control link: {connection.port} is not a valid UDP port")
-    if connection.mtu and not _MTU_MIN <= connection.mtu <= lib.WN_MTU_INITIAL:
-        raise RemoteProtocolError(f"control link: {connection.mtu} is not a valid overlay MTU")

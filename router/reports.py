@@ -94,8 +94,7 @@ def forwarder_reports(
         stats = datapath.forwarder_stats(neighbour.forwarder)
         kernel, cipher = fast.counts(name), neighbour.connection.cipher
         report = _report(table.peers[name], stats, cipher, kernel, fast.off_reason(name), cache)
-        sleeve = connections.get(name)
-        if sleeve is not None:
+        if (sleeve := connections.get(name)) is not None:
             report = _with_sleeve(report, sleeve, now)
             report = _with_echoes(report, liveness, sleeve.index, is_detoured=name in detoured)
         if not report.degraded and _is_misaddressed(

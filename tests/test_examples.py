@@ -24,8 +24,8 @@ MANIFEST = (ROOT / "deploy" / "kubernetes" / "weave-net.yaml").read_text(encodin
 
 def test_peers_file() -> None:
     table = read_file(DIRECTORY / "peers.toml")
-    assert [peer.nick for peer in table.peers] == ["host1", "host2", "host3"]
-    assert len(table.links or ()) == 2
+    assert [peer.nick for peer in table.hosts] == ["host1", "host2", "host3"]
+    assert len(table.links) == 2
 
 
 def test_arguments_of_the_unit() -> None:

@@ -163,7 +163,7 @@ MESH_MODULES = {
     # Types, constants and helpers.
     *("connection.close_reason", "dialer", "endpoints", "lookup", "targets", "timers"),
     *("topology.changes", "topology.departures", "topology.peer", "topology.peers"),
-    *("topology.routes", "topology.topology"),
+    "topology.topology",
 }
 #: These packages may import anything, and the product may not import them.
 FREE = ("bench", "tests")

@@ -159,10 +159,7 @@ class SleeveConnections:
             on_change(name)
 
     def get(self, name: bytes) -> SleeveConnection | None:
-        """Return the mesh connection to a neighbour.
-
-        Return None for an unknown peer, and for a static link (a neighbour from a peers file).
-        """
+        """Return the mesh connection to a neighbour; None for any other peer."""
         return self._connections.get(name)
 
     @property
@@ -198,8 +195,6 @@ class SleeveConnections:
         for name in [name for name, at in self._unreached.items() if now > at + _UNREACHED_S]:
             del self._unreached[name]
         for name, neighbour in neighbours.items():
-            if not neighbour.connection.conn:
-                continue
             sleeve = self._connections.get(name)
             if sleeve is None:
                 sleeve = self._begin(name, neighbour, now)
@@ -336,7 +331,7 @@ class SleeveConnections:
         """Handle a special frame from a neighbour."""
         sleeve = self._connections.get(name)
         if sleeve is None:
-            return  # A static link has no heartbeats.
+            return
         now = time.monotonic()
         forwarder = sleeve.forwarder
         if event.renewal:
@@ -401,18 +396,14 @@ class SleeveConnections:
         is_new = path.source != connection.source
         return "" if is_new and self._table.is_recursive(addr, path.source) else path.source
 
-    def refresh_kernel_mtu(self, index: int) -> bool:
-        """Re-read the kernel's path MTU for a forwarder index.
-
-        Returns False if the index belongs to no mesh connection, as for a static link.
-        """
+    def refresh_kernel_mtu(self, index: int) -> None:
+        """Re-read the kernel's path MTU for a forwarder index."""
         for name, sleeve in self._connections.items():
             if sleeve.index == index:
                 now = time.monotonic()
                 self._read_kernel_mtu(name, sleeve, now)
                 self._run_actions(name, sleeve, now)
-                return True
-        return False
+                return
 
     def reprobe(self, name: bytes, *, test: bool) -> None:
         """Re-read the kernel's path MTU to a neighbour. With ``test``, also send an MTU probe."""

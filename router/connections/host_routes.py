@@ -26,8 +26,7 @@ async def watch_routes(
 ) -> None:
     """Watch the host's routes until cancelled.
 
-    A recursive route ends a mesh connection or a direct path. It only pauses a static link, which
-    is the link to a neighbour from a peers file.
+    A recursive route ends a mesh connection or a direct path.
     """
 
     def check() -> None:

@@ -344,7 +344,7 @@ class FastPath:
         """Return the reason why a neighbour cannot have a link; "" if it can."""
         sleeve = self._connections.get(name)
         if neighbour is None or sleeve is None:
-            return "peers of a peers file have no short IDs"
+            return "it is not a neighbour"
         if neighbour.connection.not_offered:
             return neighbour.connection.not_offered
         if not _is_unencrypted(neighbour.connection) and (

@@ -193,21 +193,6 @@ def test_methods(served: Served) -> None:
             assert (answer.status_code, answer.text) == (405, "")
 
 
-def test_a_node_with_a_peers_file_says_why_it_has_no_containers(tmp_path: Path) -> None:
-    served = Served(tmp_path, fixed=True)
-    with served.running(), served.client() as client:
-        for method, path in (
-            ("POST", "/attach/c1"),
-            ("DELETE", "/attach/c1"),
-            ("GET", "/attach"),
-            ("POST", "/expose/10.2.0.1/24"),
-            ("GET", "/audit"),
-        ):
-            answer = client.request(method, path)
-            assert answer.status_code == 404
-            assert "has a peers file (--static)" in answer.text
-
-
 def test_other_paths(served: Served) -> None:
     with served.client() as client:
         for path in ("/nothing", "/status/", "/status/nothing", "/report/", "/metrics/"):

@@ -22,7 +22,15 @@ from weftnet.contract.ipc import PathMtuChanged
 RELEASED = VECTORS.with_name("released_status.json")
 NODES = {
     "busy": every_kind_of_peer(),
-    "without a router": replace(every_kind_of_peer(), report=None, ready=None),
+    "without a router": replace(
+        every_kind_of_peer(),
+        report=None,
+        ready=None,
+        path_mtus={
+            each.peer: PathMtuChanged(each.peer, 1400, 0)
+            for each in every_kind_of_peer().snapshot.connections
+        },
+    ),
     "measured before": node(
         up=False, path_mtus={THEM.octets: PathMtuChanged(THEM.octets, 1300, 1400)}
     ),

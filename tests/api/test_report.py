@@ -4,41 +4,35 @@ from __future__ import annotations
 
 import json
 
-import pytest
 from msgspec.structs import replace
 
-from tests.control.processes import PEER_3, PEERS
-from tests.control.router_link.fake_router import READY, report
+from tests.api.views import THEM, forwarder, live, member, node, pair
 from weftnet.api.node_view import NodeView
 from weftnet.api.views import report as report_page
 from weftnet.api.views import status
 from weftnet.api.views.printable import json_text
-from weftnet.contract.ipc import PathMtuChanged
-from weftnet.control.membership.peers_file import parse, snapshot_of
-from weftnet.control.static_control import membership
+from weftnet.base.names import PeerName
+from weftnet.contract.ipc import PathMtuChanged, UnicastRoute
+from weftnet.contract.status import LinkRecord, PeerRecord
 
-LINE = (
-    PEERS + PEER_3 + '[[link]]\nbetween = ["host1", "host2"]\n'
-    '[[link]]\nbetween = ["host2", "host3"]\nmtu = 1400\n'
-)
+THIRD = PeerName.parse("ce:03:00:00:00:03")
 
 
-def _view(text: str = LINE, host: int = 0, *, up: bool = True) -> NodeView:
-    table = parse(text)
-    snapshot = snapshot_of(table, table.peers[host])
-    picture = report(1) if up else None
-    return NodeView(
-        version="1.2.3",
-        port=6783,
-        control_pid=10,
-        router_pid=20 if up else None,
-        membership=membership(table, snapshot, picture),
-        snapshot=snapshot,
-        ready=READY if up else None,
-        path_mtus={},
-        report=picture,
-        now_s=1_700_000_030.9,
+def _view(*, up: bool = True) -> NodeView:
+    """Return the view of host1 in a line of three hosts."""
+    one, two = pair()
+    onward = LinkRecord(str(THIRD), "host3", "10.95.0.3:7000", True, True)
+    back = LinkRecord(str(THEM), "host2", "10.95.0.2:41000", False, True)
+    peers = (
+        one,
+        replace(two, connections=(*two.connections, onward)),
+        PeerRecord(str(THIRD), "host3", 3, 3, 2, (back,)),
     )
+    connection = live(state="established" if up else "pending")
+    membership = member(peers=peers, connections=(connection,), discovery=False, protocol=(2, 2))
+    view = node(membership, forwarders=(forwarder(mtu=1410),), up=up, version="1.2.3")
+    routes = (*view.snapshot.unicast, UnicastRoute(THIRD.octets, THEM.octets))
+    return replace(view, snapshot=replace(view.snapshot, unicast=routes))
 
 
 def test_summary() -> None:
@@ -46,32 +40,32 @@ def test_summary() -> None:
         "        Version: 1.2.3 (version check update disabled)\n"
         "\n"
         "        Service: router\n"
-        "       Protocol: none (static peers)\n"
+        "       Protocol: weave 2\n"
         "           Name: ce:01:00:00:00:01(host1)\n"
         "     Encryption: disabled\n"
         "  PeerDiscovery: disabled\n"
         "        Targets: 1\n"
         "    Connections: 1 (1 established)\n"
-        "          Peers: 3 (with 4 static connections)\n"
+        "          Peers: 3 (with 4 established connections)\n"
         " TrustedSubnets: none\n"
         "         Router: ready (pid 20, weave by vethwe-bridge)\n"
+        "          Paths: 1 connection, 1 relayed\n"
         "       Offloads: TCP joined, UDP joined, UDP segments to 1 of 1 peers\n"
     )
 
 
 def test_summary_without_a_router() -> None:
-    text = status.summary(_view(host=1, up=False))
+    text = status.summary(_view(up=False))
     assert "         Router: not running\n" in text
-    assert "    Connections: 2 (2 pending)\n" in text
+    assert "    Connections: 1 (1 pending)\n" in text
 
 
 def test_connections() -> None:
-    assert status.connections(_view(host=1)) == (
-        "<- 10.0.0.1:6783         pending     sleeve ce:01:00:00:00:01(host1) \n"
-        "-> 10.0.0.3:7000         pending     sleeve ce:03:00:00:00:03(host3) mtu=1400\n"
+    assert status.connections(_view(up=False)).startswith(
+        "-> 10.95.0.2:6783        pending     sleeve ce:02:00:00:00:02(host2) \n"
     )
-    assert status.connections(_view()) == (
-        "-> 10.0.0.2:6783         established sleeve ce:02:00:00:00:02(host2) mtu=1410\n"
+    assert status.connections(_view()).startswith(
+        "-> 10.95.0.2:6783        established sleeve ce:02:00:00:00:02(host2) mtu=1410\n"
     )
 
 
@@ -79,20 +73,20 @@ def test_measured_mtu_without_a_report() -> None:
     neighbour = bytes.fromhex("ce0200000002")
     path_mtus = {neighbour: PathMtuChanged(neighbour, 1300, 1400)}
     measured = replace(_view(up=False), path_mtus=path_mtus)
-    assert status.connections(measured).endswith(" mtu=1300\n")
+    assert status.connections(measured).splitlines()[0].endswith(" mtu=1300")
 
 
 def test_peers_and_targets() -> None:
     assert status.peers(_view()) == (
         "ce:01:00:00:00:01(host1)\n"
-        "   -> 10.0.0.2:6783         ce:02:00:00:00:02(host2)              established\n"
+        "   -> 10.95.0.2:6783        ce:02:00:00:00:02(host2)              established\n"
         "ce:02:00:00:00:02(host2)\n"
-        "   <- 10.0.0.1:6783         ce:01:00:00:00:01(host1)              established\n"
-        "   -> 10.0.0.3:7000         ce:03:00:00:00:03(host3)              established\n"
+        "   <- 10.95.0.1:44843       ce:01:00:00:00:01(host1)              established\n"
+        "   -> 10.95.0.3:7000        ce:03:00:00:00:03(host3)              established\n"
         "ce:03:00:00:00:03(host3)\n"
-        "   <- 10.0.0.2:6783         ce:02:00:00:00:02(host2)              established\n"
+        "   <- 10.95.0.2:41000       ce:02:00:00:00:02(host2)              established\n"
     )
-    assert status.targets(_view(host=1)) == "10.0.0.1:6783\n10.0.0.3:7000\n"
+    assert status.targets(_view()) == "10.95.0.2\n"
 
 
 def test_report() -> None:
@@ -111,7 +105,7 @@ def test_report() -> None:
     ]
     (connection,) = router["Connections"]
     assert list(connection.items())[:5] == [
-        ("Address", "10.0.0.2:6783"),
+        ("Address", "10.95.0.2:6783"),
         ("Outbound", True),
         ("State", "established"),
         ("Info", "sleeve ce:02:00:00:00:02(host2)"),
@@ -138,14 +132,3 @@ def test_report_without_a_router() -> None:
     assert body["Counters"] == {}
     assert body["Router"]["Interface"] is None
     assert body["Router"]["Port"] == 6783
-
-
-@pytest.mark.parametrize(("count", "listed"), [(100, 100 * 99), (150, 149)])
-def test_a_large_full_mesh_is_not_spelled_out(count: int, listed: int) -> None:
-    text = "".join(
-        f'[[peer]]\nname = "ce::{n:x}"\naddress = "10.0.0.{n}"\n' for n in range(1, count + 1)
-    )
-    view = _view(text, up=False)
-    peers = report_page.build(view)["Router"]["Peers"]
-    assert sum(len(peer["Connections"]) for peer in peers) == listed
-    assert f"(with {listed} static connections)" in status.summary(view)

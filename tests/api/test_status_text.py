@@ -171,7 +171,7 @@ def test_connection_lines(connection: ConnectionRecord, changes: dict[str, Any],
 
 def test_what_the_mtu_is_taken_from() -> None:
     view = node(up=False)
-    assert status.connections(view).endswith(" mtu=1400\n"), "what control asked for"
+    assert status.connections(view).endswith("(host2) \n"), "nothing is known"
     measured = PathMtuChanged(THEM.octets, 1300, 1400)
     view = node(up=False, path_mtus={THEM.octets: measured})
     assert status.connections(view).endswith(" mtu=1300\n"), "what was measured"

@@ -143,7 +143,7 @@ def node(
             name=US.octets,
             nick="host1",
             peers=(PeerSpec(THEM.octets, "host2"),),
-            connections=(ConnectionSpec(THEM.octets, "10.95.0.2", 6783, conn=1, mtu=1400),),
+            connections=(ConnectionSpec(THEM.octets, "10.95.0.2", 6783, conn=1),),
             unicast=(UnicastRoute(THEM.octets, THEM.octets),),
             broadcast=(
                 BroadcastRoute(US.octets, (THEM.octets,)),
@@ -203,7 +203,7 @@ def every_kind_of_peer() -> NodeView:
     hops = {number: number for number in (2, 3, 4, 6, 7)} | dict.fromkeys((5, 8, 9, 10), 2)
     snapshot = replace(
         view.snapshot,
-        connections=tuple(ConnectionSpec(each.peer, "", 6783, mtu=1400) for each in forwarders),
+        connections=tuple(ConnectionSpec(each.peer, "", 6783) for each in forwarders),
         unicast=tuple(
             UnicastRoute(names[to].octets, names[via].octets) for to, via in hops.items()
         ),

@@ -24,8 +24,10 @@ _FIRST = {
     "ROUTER": ["weftnet.router.daemon"],
     "CONTROL": ["weftnet.control.daemon"],
 }
-_KINDS = ["weftnet.control.mesh_control", "weftnet.control.static_control"]
-_LATER = {"ROUTER": ["uvloop"], "CONTROL": ["uvloop", *_KINDS, "weftnet.kube_pod.outside"]}
+_LATER = {
+    "ROUTER": ["uvloop"],
+    "CONTROL": ["uvloop", "weftnet.control.mesh_control", "weftnet.kube_pod.outside"],
+}
 #: A running node calls nothing in these; commands do.
 _OF_COMMANDS = {"weftnet.cli.entry", "weftnet.containers.runtimes.cri.client"}
 

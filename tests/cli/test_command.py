@@ -29,7 +29,7 @@ from weftnet.router.settings import parse
         (["control", "--log-format", "xml"], "--log-format: 'xml' is not one of kv, json"),
         (
             ["control", "--static", "/nonexistent/peers.toml"],
-            "--static: /nonexistent/peers.toml: no",
+            "--static: /nonexistent/peers.toml: cannot be read: No such file",
         ),
         (["launch", "--print-peer-name", "--adopt", "--host-root", "/none"], "--host-root: "),
         (["launch", "--weave-bridge", "x" * 16], "--weave-bridge: interface name: "),
@@ -124,13 +124,13 @@ def test_version() -> None:
 @pytest.mark.slow
 def test_a_bad_peers_file_ends_launch_before_the_router(tmp_path: Path) -> None:
     peers = tmp_path / "peers.toml"
-    peers.write_text(PEERS.replace("10.0.0.2", "fe80::2"))
+    peers.write_text(PEERS.replace("127.0.0.2", "fe80::2"))
     done = weft(
-        *("launch", "--static", str(peers), "--nickname", "host1"),
+        *("launch", "--static", str(peers), "--nickname", "host1", "--no-password"),
         *("--control-socket", str(tmp_path / "r"), "--http-addr", str(tmp_path / "w")),
     )
     assert done.returncode == 1
-    assert done.stderr.startswith(f"weft: --static: {peers}:9: address ")
+    assert done.stderr.startswith(f"weft: --static: {peers}: [[peer]] 2: ")
     assert done.stderr.count("\n") == 1
     assert not (tmp_path / "r").exists()
 

@@ -96,7 +96,6 @@ def test_no_example_launches_an_open_network_by_address() -> None:
     for name, *words in map(str.split, examples):
         given = ROOT.commands["launch"].make_context(name, words).params
         assert given["password_file"] or not given["peers"], words
-        assert not (given["password_file"] and given["static"]), "a peers file refuses a password"
 
 
 def test_the_help_of_launch_is_one_screen_and_names_the_rest(capsys) -> None:

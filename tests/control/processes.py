@@ -16,6 +16,7 @@ from typing import Self
 import httpx
 
 from tests.http_clients import unix_transport
+from tests.mesh.loopback import free_port
 from tests.waiting import until_sync
 
 ROOT = Path(__file__).parents[2]
@@ -24,19 +25,21 @@ PEERS = """\
 [[peer]]
 name = "ce:01:00:00:00:01"
 nickname = "host1"
-address = "10.0.0.1"
+address = "127.0.0.1"
 
 [[peer]]
 name = "ce:02:00:00:00:02"
 nickname = "host2"
-address = "10.0.0.2"
+address = "127.0.0.2"
 """
+HOSTS = "127.0.0.{}"
+ALONE = PEERS.partition("\n\n")[0] + "\n"
 
 PEER_3 = """
 [[peer]]
 name = "ce:03:00:00:00:03"
 nickname = "host3"
-address = "10.0.0.3:7000"
+address = "127.0.0.3:7000"
 """
 
 
@@ -135,19 +138,26 @@ class Running:
         self.close()
 
 
-class Control(Running):
-    """``weft control`` as host1 in ``directory``."""
+def control_arguments(directory: Path, number: int = 1, port: int = 0) -> list[str]:
+    """Return the arguments of a control process that is hostN, and leaves this machine alone."""
+    arguments = ["control", "--nickname", f"host{number}", "--host", f"127.0.0.{number}"]
+    arguments += ["--port", str(port or free_port(HOSTS)), "--db-prefix", f"{directory}/weft-"]
+    return [*arguments, "--no-password", "--no-packet-filter", "--weave-bridge", "weft-absent"]
 
-    def __init__(self, directory: Path, *more: str) -> None:
+
+class Control(Running):
+    """``weft control`` as hostN of a peers file in ``directory``."""
+
+    def __init__(self, directory: Path, *more: str, number: int = 1, port: int = 0) -> None:
         self.peers = directory / "peers.toml"
         self.link = directory / "run" / "router.sock"
         self.api = directory / "run" / "weave.sock"
         if not self.peers.exists():
-            self.peers.write_text(PEERS)
-        argv = ["-m", "weftnet.cli", "control", "--static", str(self.peers)]
-        argv += ["--nickname", "host1", "--control-socket", str(self.link)]
-        argv += ["--no-password", "--db-prefix", f"{directory}/weft-"]
-        super().__init__(directory, [*argv, "--http-addr", str(self.api), *more])
+            self.peers.write_text(ALONE)
+        argv = ["-m", "weftnet.cli", *control_arguments(directory, number, port)]
+        argv += ["--static", str(self.peers)]
+        argv += ["--control-socket", str(self.link), "--http-addr", str(self.api)]
+        super().__init__(directory, [*argv, *more])
 
     def get(self, path: str, **headers: str) -> httpx.Response:
         transport = unix_transport(self.api)

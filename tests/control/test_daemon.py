@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 import socket
 import stat
@@ -13,99 +14,127 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.control.processes import PEER_3, PEERS, Control, weft
+from tests.control.processes import ALONE, HOSTS, PEER_3, PEERS, Control, control_arguments, weft
 from tests.control.router_link.fake_router import READY, FakeRouter, report
+from tests.mesh.loopback import free_port
 from tests.waiting import until_sync
 from weftnet.base import timer_scale
 from weftnet.contract.ipc import (
-    ConnectionSpec,
     NeedSnapshot,
     PathMtuChanged,
     PeerSpec,
     ReportRequest,
     Snapshot,
     SnapshotDelta,
-    UnicastRoute,
 )
 
 pytestmark = pytest.mark.slow
 
-HOST1, HOST2, HOST3 = (bytes.fromhex(f"ce0{n}0000000{n}") for n in (1, 2, 3))
+HOST1, HOST2 = (bytes.fromhex(f"ce0{n}0000000{n}") for n in (1, 2))
 
 
 @pytest.fixture
-def control(tmp_path: Path) -> Iterator[Control]:
-    with Control(tmp_path) as process:
+def port() -> int:
+    return free_port(HOSTS)
+
+
+@pytest.fixture
+def both(port: int) -> str:
+    """Return the peers file of host1 and host2."""
+    return re.sub(r'(127[0-9.]+)"', rf'\1:{port}"', PEERS)
+
+
+@pytest.fixture
+def control(tmp_path: Path, port: int, both: str) -> Iterator[Control]:
+    """Run host1, whose peers file lists only itself."""
+    (tmp_path / "peers.toml").write_text(both.partition("\n\n")[0])
+    with Control(tmp_path, port=port) as process:
         process.until_notified("READY=1")
         yield process
 
 
-def test_snapshot_then_delta_on_sighup(control: Control) -> None:
+@pytest.fixture
+def second(tmp_path: Path, port: int, both: str) -> Iterator[Control]:
+    """Run host2, whose peers file lists both hosts."""
+    (directory := tmp_path / "2").mkdir()
+    (directory / "peers.toml").write_text(both)
+    with Control(directory, number=2, port=port) as process:
+        process.until_notified("READY=1")
+        yield process
+
+
+@pytest.fixture
+def connected(control: Control, second: Control, both: str) -> Control:
+    """Run host1 with a connection to host2."""
+    _reload(control, both)
+    until_sync(lambda: "(host2)" in control.get("/status/connections").text, "the connection")
+    return control
+
+
+def _reload(control: Control, text: str) -> None:
+    before = control.notified("READY=1")
+    control.peers.write_text(text)
+    control.signal(signal.SIGHUP)
+    control.until_notified("READY=1", times=before + 1)
+
+
+def _next[Kind](router: FakeRouter, kind: type[Kind]) -> Kind:
+    """Return the next message of a kind, and skip the others."""
+    while not isinstance(message := router.receive(), kind):
+        assert message is not None
+    return message
+
+
+def _until_closed(router: FakeRouter) -> None:
+    while router.receive() is not None:
+        pass
+
+
+def test_snapshot_then_delta_on_sighup(control: Control, second: Control, both: str) -> None:
     with FakeRouter(control.link) as router:
-        first = router.receive()
-        assert isinstance(first, Snapshot)
-        assert (first.seq, first.name, first.nick) == (1, HOST1, "host1")
-        assert first.peers == (PeerSpec(HOST2, "host2"),)
-        (connection,) = first.connections
-        assert (connection.peer, connection.addr, connection.port) == (HOST2, "10.0.0.2", 6783)
-        assert first.unicast == (UnicastRoute(HOST2, HOST2),)
-        control.peers.write_text(PEERS + PEER_3)
-        control.signal(signal.SIGHUP)
-        delta = router.receive()
-        assert isinstance(delta, SnapshotDelta)
-        assert delta.seq == 2
-        assert delta.peers == (PeerSpec(HOST3, "host3"),)
-        assert [(each.peer, each.port) for each in delta.connections] == [(HOST3, 7000)]
-        assert delta.unicast == (UnicastRoute(HOST2, HOST2), UnicastRoute(HOST3, HOST3))
-        control.peers.write_text(PEERS)
-        control.signal(signal.SIGHUP)
-        back = router.receive()
-        assert isinstance(back, SnapshotDelta)
-        assert (back.seq, back.peers_gone, back.connections_gone) == (3, (HOST3,), (HOST3,))
+        first = _next(router, Snapshot)
+        assert (first.name, first.nick, first.connections) == (HOST1, "host1", ())
+        _reload(control, both)
+        delta = _next(router, SnapshotDelta)
+        assert delta.seq == first.seq + 1
+        assert delta.peers == (PeerSpec(HOST2, "host2", delta.peers[0].short_id),)
+        assert [each.peer for each in delta.connections] == [HOST2]
+        _reload(control, ALONE)
+        while not (back := _next(router, SnapshotDelta)).connections_gone:
+            pass
+        assert back.connections_gone == (HOST2,)
         router.send(NeedSnapshot(have=1, got=3))
-        again = router.receive()
-        assert isinstance(again, Snapshot)
-        assert again == Snapshot(
-            3, *(getattr(first, key) for key in Snapshot.__struct_fields__[1:])
-        )
-    control.until_notified("READY=1", times=3)
+        again = _next(router, Snapshot)
+        assert (again.seq >= back.seq, again.connections) == (True, ())
     assert control.notified("RELOADING=1") == 2
 
 
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        ("[[peer]\n", "peers.toml:1: not valid TOML"),
-        (PEERS + PEER_3.replace("10.0.0.3:7000", "fe80::3"), "peers.toml:14: address"),
+        ("[[peer]\n", "peers.toml: not valid TOML"),
+        (PEERS + PEER_3.replace("127.0.0.3:7000", "fe80::3"), "peers.toml: [[peer]] 3: "),
         (PEERS.replace("ce:01", "ce:09"), "has no peer ce:01:00:00:00:01"),
     ],
+    ids=["syntax", "address", "own entry"],
 )
-def test_a_bad_file_on_sighup_keeps_the_old_table(
-    control: Control, text: str, complaint: str
+def test_a_bad_file_on_sighup_keeps_the_old_peers(
+    connected: Control, text: str, complaint: str
 ) -> None:
-    with FakeRouter(control.link) as router:
-        assert isinstance(router.receive(), Snapshot)
-        control.peers.write_text(text)
-        control.signal(signal.SIGHUP)
-        control.until_notified("READY=1", times=2)
-        errors = [line for line in control.stderr.splitlines() if " ERROR " in line]
-        assert len(errors) == 1
-        assert complaint in errors[0]
-        router.send(NeedSnapshot(0, 9))
-        kept = router.receive()
-        assert isinstance(kept, Snapshot)
-        assert (kept.seq, kept.peers) == (1, (PeerSpec(HOST2, "host2"),))
+    _reload(connected, text)
+    errors = [line for line in connected.stderr.splitlines() if " ERROR " in line]
+    assert len(errors) == 1
+    assert complaint in errors[0]
+    with FakeRouter(connected.link) as router:
+        assert [each.peer for each in _next(router, Snapshot).connections] == [HOST2]
 
 
 def test_an_unchanged_file_sends_nothing(control: Control) -> None:
     with FakeRouter(control.link) as router:
-        assert isinstance(router.receive(), Snapshot)
-        control.signal(signal.SIGHUP)
-        control.until_notified("READY=1", times=2)
+        first = _next(router, Snapshot)
+        _reload(control, control.peers.read_text())
         router.send(NeedSnapshot(0, 9))
-        answer = router.receive()
-        assert isinstance(answer, Snapshot)
-        assert answer.seq == 1
+        assert _next(router, Snapshot).seq == first.seq
 
 
 def test_status_follows_the_router(control: Control) -> None:
@@ -121,7 +150,7 @@ def test_status_follows_the_router(control: Control) -> None:
         answers.join()
         assert status.status_code == 200
         assert "           Name: ce:01:00:00:00:01(host1)\n" in status.text
-        assert "    Connections: 1 (1 established)\n" in status.text
+        assert "  PeerDiscovery: disabled\n" in status.text
     control.until_notified("X_WEFT_ROUTER=gone")
     assert control.get("/status").status_code == 503
     assert control.stderr.count("router ready") == 1
@@ -129,9 +158,7 @@ def test_status_follows_the_router(control: Control) -> None:
 
 
 def _answer_one(router: FakeRouter) -> None:
-    message = router.receive()
-    assert isinstance(message, ReportRequest)
-    router.send(report(message.id))
+    router.send(report(_next(router, ReportRequest).id))
 
 
 def test_report(control: Control) -> None:
@@ -154,7 +181,8 @@ def test_report(control: Control) -> None:
     assert control.get("/nothing").text == "404 page not found\n"
 
 
-def test_an_unresponsive_router_delays_the_api_by_two_seconds(control: Control) -> None:
+def test_an_unresponsive_router_delays_the_api_by_two_seconds(connected: Control) -> None:
+    control = connected
     with FakeRouter(control.link) as router:
         assert isinstance(router.receive(), Snapshot)
         router.send(READY)
@@ -166,15 +194,14 @@ def test_an_unresponsive_router_delays_the_api_by_two_seconds(control: Control) 
         assert body["Router"]["Connections"][0]["State"] == "pending"
 
 
-def test_a_new_router_replaces_the_old_one(control: Control) -> None:
+def test_a_new_router_replaces_the_old_one(control: Control, second: Control, both: str) -> None:
     with FakeRouter(control.link) as old:
         assert isinstance(old.receive(), Snapshot)
         with FakeRouter(control.link) as new:
             assert isinstance(new.receive(), Snapshot)
-            assert old.receive() is None
-            control.peers.write_text(PEERS + PEER_3)
-            control.signal(signal.SIGHUP)
-            assert isinstance(new.receive(), SnapshotDelta)
+            _until_closed(old)
+            _reload(control, both)
+            assert _next(new, SnapshotDelta).connections
 
 
 def test_a_client_that_is_no_router_is_rejected(control: Control) -> None:
@@ -191,7 +218,7 @@ def test_a_client_that_is_no_router_is_rejected(control: Control) -> None:
             impatient.send(READY)
             assert impatient.receive() is None
         good.send(NeedSnapshot(0, 0))
-        assert isinstance(good.receive(), Snapshot), "the good one did not notice"
+        assert _next(good, Snapshot), "the good one did not notice"
 
 
 def test_restart_after_sigkill(tmp_path: Path) -> None:
@@ -201,7 +228,7 @@ def test_restart_after_sigkill(tmp_path: Path) -> None:
         assert isinstance(router.receive(), Snapshot)
         first.signal(signal.SIGKILL)
         first.wait()
-        assert router.receive() is None
+        _until_closed(router)
         router.close()
         assert first.link.is_socket(), "a killed process leaves its socket file"
     with Control(tmp_path) as second:
@@ -209,7 +236,7 @@ def test_restart_after_sigkill(tmp_path: Path) -> None:
         with FakeRouter(second.link) as router:
             snapshot = router.receive()
             assert isinstance(snapshot, Snapshot)
-            assert isinstance(snapshot.connections[0], ConnectionSpec)
+            assert snapshot.name == HOST1
 
 
 def test_stop_removes_the_sockets_and_modes_are_tight(control: Control) -> None:
@@ -223,18 +250,18 @@ def test_stop_removes_the_sockets_and_modes_are_tight(control: Control) -> None:
         assert isinstance(router.receive(), Snapshot)
         control.signal(signal.SIGTERM)
         assert control.wait() == 0
-        assert router.receive() is None
+        _until_closed(router)
     assert not control.link.exists()
     assert not control.api.exists()
     assert weft("status", "--http-addr", str(control.api)).returncode == 2, "it was launched"
-    assert control.stderr == "", "nothing to say before a router was ever ready"
+    said = [line for line in control.stderr.splitlines() if "no password" not in line]
+    assert said == [], "nothing more to say before a router was ever ready"
 
 
 def test_a_second_control_is_refused(control: Control, tmp_path: Path) -> None:
     done = weft(
-        *("control", "--static", str(control.peers), "--nickname", "host1"),
+        *control_arguments(tmp_path / "other"),
         *("--control-socket", str(control.link), "--http-addr", str(tmp_path / "other.sock")),
-        *("--no-password", "--db-prefix", f"{tmp_path}/other-"),
     )
     assert done.returncode == 1
     assert done.stderr == (
@@ -288,23 +315,15 @@ def test_no_wake_ups_while_nothing_happens(control: Control) -> None:
             (line,) = (row for row in text.splitlines() if row.startswith("voluntary_ctxt"))
             return int(line.split()[1])
 
-        threading.Event().wait(0.5)
+        threading.Event().wait(3)  # The timers of the start have to expire first.
         before = switches()
         threading.Event().wait(2)
         assert switches() - before <= 2
 
 
 def test_a_router_that_stops_reading_is_disconnected(control: Control) -> None:
-    many = "".join(
-        f'[[peer]]\nname = "ce:ff::{n // 250:x}:{n % 250:x}"\n'
-        f'address = "10.1.{n // 250}.{n % 250}"\n'
-        for n in range(1, 1500)
-    )
-    control.peers.write_text(PEERS + many)
-    control.signal(signal.SIGHUP)
-    control.until_notified("READY=1", times=2)
     with FakeRouter(control.link) as router:
-        for _ in range(600):
+        for _ in range(20_000):
             try:
                 router.send(NeedSnapshot(0, 0))
             except OSError:
@@ -329,11 +348,12 @@ def test_a_taken_port_refuses_only_a_first_launch(
     with socket.create_server(("127.0.0.1", 0)) as other_program:
         address = f"127.0.0.1:{other_program.getsockname()[1]}"
         value = f"{tmp_path}/run/weave.sock,{address}" if option == "--http-addr" else address
-        more = (option, value, "--db-prefix", f"{tmp_path}/", "--weave-bridge", "weft-absent")
+        more = (option, value)
         with Control(tmp_path, *more) as first:
             assert first.wait() == 1
-            assert first.stderr.startswith(f"weft: {option}: cannot listen on {address}")
-        (tmp_path / "data.db").touch()
+            assert first.stderr.splitlines()[-1].startswith(
+                f"weft: {option}: cannot listen on {address}"
+            )
         with Control(tmp_path, *more) as control:
             control.until_notified("READY=1")
             assert f"[{code}]" in control.get("/status").text

@@ -212,7 +212,6 @@ def test_encryption_ends_only_on_request(tmp_path: Path) -> None:
         (replace(options, kubernetes=True), none, "WEFT_NO_PASSWORD=1"),
         (replace(options, no_password=True), some, "also has a password"),
         (replace(options, static=tmp_path), none, "has had a password"),
-        (replace(options, static=tmp_path), some, "does not encrypt"),
     ):
         with pytest.raises(StartRefusedError, match=says):
             check_password(refused, password)

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.control.processes import PEERS, ROOT, Running, weft
+from tests.control.processes import ROOT, Running, control_arguments, weft
 from tests.waiting import until_sync
 from weftnet.base.errors import ConfigError
 from weftnet.cli.commands.stop import stop
@@ -138,12 +138,9 @@ def test_stop_gives_up(sock: Path) -> None:
 @pytest.mark.slow
 def test_launch_and_stop(tmp_path: Path, sock: Path) -> None:
     """The real thing, as far as it gets without a router: control starts and waits."""
-    peers = tmp_path / "peers.toml"
-    peers.write_text(PEERS)
     api = sock.parent / "weave.sock"
-    argv = ["-m", "weftnet.cli", "launch", "--static", str(peers), "--nickname", "host1"]
+    argv = ["-m", "weftnet.cli", "launch", *control_arguments(tmp_path)[1:]]
     argv += ["--control-socket", str(sock), "--http-addr", str(api)]
-    argv += ["--no-password", "--db-prefix", f"{tmp_path}/weft-"]
     # a bridge that cannot be made keeps the router from touching this host
     with Running(tmp_path, [*argv, "--weave-bridge", "a-name-longer-than-15"]) as node:
         until_sync(

@@ -18,7 +18,7 @@ from tests.policy.manifests import read_manifests
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import join_host_port
 from weftnet.base.names import Mac, PeerName, parse_nickname
-from weftnet.control.membership.peers_file import identify, parse, parse_address, snapshot_of
+from weftnet.control.membership.peers_file import parse
 from weftnet.control.password import find_password
 from weftnet.kube_api.reflector import ListParser
 from weftnet.mesh.dialer import parse_peer_text
@@ -49,7 +49,6 @@ def names(data: bytes) -> None:
         found = _or_none(kind.parse, text, ValueError)
         assert found is None or kind.parse(str(found)) == found
     _or_none(parse_nickname, text, ValueError)
-    _or_none(parse_address, text, ConfigError)
     try:
         host, port = parse_peer_text(text)
     except ConfigError as err:
@@ -67,12 +66,13 @@ def peers_file(data: bytes) -> None:
     try:
         table = parse(data.decode("utf-8", "replace"))
     except ConfigError as err:
-        _check_message(err, "peers.toml:")
+        _check_message(err, "")
         return
-    for peer in (table.peers[0], table.peers[-1]):
-        assert identify(table, "peers.toml", str(peer.name), "") == peer
-        snapshot = snapshot_of(table, peer)
-        assert len(snapshot.peers) == len(table.peers) - 1
+    for host in (table.hosts[0], table.hosts[-1]):
+        assert table.find(host.name, "") is table.find(None, host.nick) is host
+        for other in table.neighbours(host):
+            assert host in table.neighbours(other)
+            assert other.address_for(host) in other.addresses.values()
 
 
 def password(data: bytes) -> None:

@@ -1,9 +1,8 @@
-"""Tests of a lab's plan (names, addresses, the peers file) and of its preflight messages."""
+"""Tests of a lab's plan (names, addresses, links) and of its preflight messages."""
 
 from __future__ import annotations
 
 import ipaddress
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -25,16 +24,6 @@ from weftnet.options.common import Topology
 )
 def test_links(nodes: int, topology: Topology, expected: list[tuple[int, int]]) -> None:
     assert list(plan.links(nodes, topology)) == expected
-
-
-def test_peers_file() -> None:
-    document = tomllib.loads(plan.peers_file(3, "line"))
-    assert [peer["name"] for peer in document["peer"]] == [
-        "ce:01:00:00:00:01",
-        "ce:02:00:00:00:02",
-        "ce:03:00:00:00:03",
-    ]
-    assert [link["between"] for link in document["link"]] == [["h1", "h2"], ["h2", "h3"]]
 
 
 def test_no_two_addresses_are_equal() -> None:

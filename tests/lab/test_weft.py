@@ -77,6 +77,6 @@ async def test_stop(lab: Lab) -> None:
 async def test_a_failed_start_reports_its_reason(lab: Lab) -> None:
     host: Host = lab.hosts[0]
     await host.stop_weft()
-    host.write_peers("[[peer]]\nname = 7\n")
+    path = host.write_peers("[[peer]]\nname = 7\n")
     with pytest.raises(CommandError, match=r"weft is not ready: h1: .*peers\.toml"):
-        await host.start_weft()
+        await host.start_weft("--static", path)

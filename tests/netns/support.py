@@ -277,3 +277,13 @@ def new_container(lab: Lab, host: Host, number: int, home: int | None = None) ->
     host.ip(f"link set {container.port} master weave up")
     container.set_mtu(host.mtu("weave"))
     return container
+
+
+async def drop_fragments(lab: Lab) -> None:
+    """Make the switch drop IP fragments, so that routers have to fragment the inner packets."""
+    rules = (
+        "add table bridge fragments; "
+        "add chain bridge fragments forward { type filter hook forward priority 0; }; "
+        "add rule bridge fragments forward ether type ip ip frag-off & 0x3fff != 0 drop"
+    )
+    await lab.switch.run("nft", rules)

@@ -15,7 +15,6 @@ from weftnet.crypto.sealed import SealedBox
 from weftnet.native import lib
 from weftnet.native.datapath import Batch, Datapath
 from weftnet.router.connections.connections import SleeveConnections
-from weftnet.router.connections.static_links import StaticLinks
 from weftnet.router.control_state import ControlState
 from weftnet.router.direct_paths.paths import DirectPaths
 from weftnet.router.fast_path.fast_path import FastPathRef
@@ -100,11 +99,10 @@ def new_control_state(
     fast: FastPathRef,
     emit: Callable[[ToControl], None],
 ) -> ControlState:
-    """Return a ``ControlState`` whose static links and direct paths have no real socket."""
-    static_links = StaticLinks(datapath, "", lambda *_: None)
+    """Return a ``ControlState`` whose direct paths have no real socket."""
     box = SealedBox(datapath)
     paths = DirectPaths(datapath, table, FakeSocket(), box, emit, fast, connections.liveness)
-    return ControlState(table, static_links, connections, fast, paths, emit)
+    return ControlState(table, connections, fast, paths, emit)
 
 
 def apply(table: PeerTable, update: Snapshot | SnapshotDelta, now: float) -> set[bytes]:

@@ -51,7 +51,7 @@ def encrypted(key: bytes = KEY) -> Snapshot:
 
 
 class NoLives:
-    """The table's connections are static, or have not begun to live."""
+    """The table's connections have not begun to live."""
 
     def get(self, _: bytes) -> None:
         return None

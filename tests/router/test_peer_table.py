@@ -114,11 +114,13 @@ def test_the_same_snapshot_again_changes_nothing(router: TableWithDatapath) -> N
 
 
 def test_changed_connections_are_reported(router: TableWithDatapath) -> None:
-    moved = connection(P2, addr="10.9.9.9")
+    moved = connection(P2, addr="10.9.9.9", conn=2)
     assert router.snapshot(seq=8, connections=(connection(P1), moved)) == {P2}
     stats = router.datapath.forwarder_stats(router.table.neighbours[P2].forwarder)
     assert stats.addr == "10.9.9.9"
-    assert router.snapshot(seq=9, connections=(connection(P1), connection(P2, mtu=1400))) == {P2}
+    assert router.snapshot(
+        seq=9, connections=(connection(P1), connection(P2, conn=2, heard_us=True))
+    ) == {P2}
 
 
 def test_a_smaller_snapshot_forgets(router: TableWithDatapath) -> None:
@@ -235,8 +237,6 @@ CONTRADICTIONS: dict[str, dict[str, object]] = {
     "port 0": {"connections": (connection(P1, port=0),)},
     "port 65536": {"connections": (connection(P1, port=65536),)},
     "a negative port": {"connections": (connection(P1, port=-1),)},
-    "an MTU below any": {"connections": (connection(P1, mtu=67),)},
-    "an MTU above any": {"connections": (connection(P1, mtu=65536),)},
     "too many neighbours": {
         "peers": tuple(peer(b"\1" + n.to_bytes(5, "big")) for n in range(4100)),
         "connections": tuple(
@@ -284,7 +284,8 @@ def test_a_contradictory_snapshot_is_refused_too(router: TableWithDatapath, what
 
 
 def test_an_address_that_is_not_known_yet_is_none(router: TableWithDatapath) -> None:
-    router.delta(connections=(connection(P1, addr=""),))
+    """The new connection is of the other IP family, so the previous address is of no use."""
+    router.delta(connections=(connection(P1, addr="", conn=2, source="2001:db8::1"),))
     assert router.send(BROADCAST) == [(P2, P2)]
 
 

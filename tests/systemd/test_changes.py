@@ -341,6 +341,6 @@ def test_a_reload_rereads_the_peers_file(hosts: tuple[Machine, Machine]) -> None
     pid = main_pid(host)
     host.write("/etc/weft/peers.toml", peer.format(1) + peer.format(2))
     host.run("systemctl", "reload", "weft")
-    until_sync(lambda: "(h2)" in host.run("weft", "status", "peers"), "the new peer")
+    until_sync(lambda: "192.0.2.2" in host.run("weft", "status", "targets"), "the new peer")
     assert main_pid(host) == pid
     assert outcome(host, "set", "--mtu=1300")["Node"] == "restarted"

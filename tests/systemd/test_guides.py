@@ -318,10 +318,12 @@ def test_peers_file(hosts: list[Machine]) -> None:
     (host,) = hosts
     (peers,) = Page("guides/peers.md", "A static peers file").listings("toml")
     host.write("/etc/weft/peers.toml", peers)
+    host.shell("openssl rand -base64 32 | install -m 600 /dev/stdin /etc/weft/password")
     (command,) = Page("guides/peers.md", "A static peers file").commands()
     host.start(command)
     until_sync(lambda: is_up(host), command, timeout_s=120)
-    assert "ce:02:00:00:00:02(host2)" in host.run("weft", "status", "peers")
+    assert "ce:01:00:00:00:01(host1)" in host.run("weft", "status", "peers")
+    assert "192.0.2.2" in host.run("weft", "status", "targets")
 
 
 def test_policy(hosts: list[Machine], tmp_path: Path) -> None:

@@ -25,7 +25,7 @@ import anyio
 from starlette.applications import Starlette
 from starlette.middleware import Middleware
 from starlette.requests import Request
-from starlette.responses import PlainTextResponse, RedirectResponse, Response
+from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route
 
 from weftnet.api import attach as attach_routes
@@ -70,12 +70,6 @@ _NOT_DOCKER: Final = (
 
 Text = Callable[[NodeView], str | None]
 Records = Callable[[NodeView], Any]
-
-_NO_CONTAINERS: Final = (
-    "this node has a peers file (--static), so it has no containers and no addresses for the host; "
-    "remove --static from its options for those\n"
-)
-_CHANGES: Final = ("/attach/{id}", "/expose", "/expose/{ip}/{length}")
 
 #: The pause after a :class:`PacedResponse` is built, as a multiple of the CPU time for building it.
 _PAUSE_FACTOR: Final = 9
@@ -163,7 +157,6 @@ def build_app(observe: Observe, services: Services, named: Sequence[TcpAddr] = (
             *ping_routes.routes(services.ping),
             *doctor_routes.routes(services.prove),
             *policy_routes.routes(services.policy, services.denials, services.policy_queries),
-            *(_absent_routes() if commands is None and services.containers is None else ()),
             *_status_routes(observe),
             *_ui_routes(observe, services),
             route("/metrics", _metrics_handler(observe)),
@@ -371,18 +364,6 @@ def _cleaned(path: str) -> str:
 async def _not_allowed(_: Request, __: Exception) -> Response:
     # The 405 response has no Allow header, because each route knows only its own method.
     return Response(status_code=405)
-
-
-def _absent_routes() -> list[Route]:
-    """Return routes that explain why a node with a peers file cannot attach or expose."""
-    return [
-        *(route(path, _absent, method) for path in _CHANGES for method in ("POST", "DELETE")),
-        *(route(path, _absent) for path in ("/attach", "/audit", "/expose")),
-    ]
-
-
-async def _absent(_: Request) -> Response:
-    return PlainTextResponse(_NO_CONTAINERS, status_code=404)
 
 
 class PacedResponse:

@@ -30,8 +30,8 @@ if TYPE_CHECKING:
 
 _NO_LIST: Final = MembersView("", False, "", ())
 _ABSENT: Final = (
-    "this node signs no member list: it has --no-host-keys or a peers file, or its members are the "
-    "Nodes of a cluster, where 'kubectl delete node' revokes one"
+    "this node signs no member list: it has --no-host-keys, or its members are the Nodes of a "
+    "cluster, where 'kubectl delete node' revokes one"
 )
 
 

@@ -1,7 +1,6 @@
 """Snapshots of a node's state, which the control process gathers and the HTTP API renders.
 
-:class:`NodeView` is the whole snapshot. Its :class:`MembershipView` has the same form whether the
-node takes part in the mesh or reads its peers from a file (``--static``).
+:class:`NodeView` is the whole snapshot.
 """
 
 from __future__ import annotations
@@ -35,15 +34,15 @@ from weftnet.policy.status import PolicyView
 class MembershipView(msgspec.Struct, frozen=True):
     """The peers of the network and the connections of this node.
 
-    ``protocol`` has the lowest and the highest protocol version that the node supports; it is None
-    with a peers file. ``targets`` are the configured peers, as the user wrote them.
+    ``protocol`` has the lowest and the highest protocol version that the node supports.
+    ``targets`` are the configured peers, as the user wrote them.
     ``connections`` does not include the router's measurements. ``terminations`` counts the
     connections that have ended. ``remembered`` has the address at which each peer was reached, even
     if the peer is unreachable now. ``refused`` counts the connections from addresses that may not
     join. ``is_thin`` means that the node connects to only a few of the peers.
     """
 
-    protocol: tuple[int, int] | None
+    protocol: tuple[int, int]
     encryption: bool
     discovery: bool
     targets: tuple[str, ...]
@@ -116,7 +115,6 @@ class NodeView(msgspec.Struct, frozen=True):
     * ``router_pid`` if no router runs, and ``ready`` if no router is ready;
     * ``report`` if the router did not respond;
     * ``ipam`` if the node allocates no addresses;
-    * ``host`` if the node has a peers file;
     * ``containers`` if the node cannot attach containers;
     * ``names`` if DNS is disabled;
     * ``policy`` if the node enforces no network policy.

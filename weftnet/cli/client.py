@@ -208,7 +208,7 @@ def check(response: HttpResponse) -> HttpResponse:
     if response.status == HTTPStatus.NOT_FOUND:
         message = f"the node has no endpoint {response.path}: {message}".removesuffix(": ")
         if response.path.startswith(_DNS_PATHS):
-            message += "; a node serves no DNS if it runs with --no-dns, with --static or in a pod"
+            message += "; a node serves no DNS if it runs with --no-dns or in a pod"
     raise ApiError(message or f"the node returned HTTP status {response.status}", response.status)
 
 

@@ -29,7 +29,7 @@ _LABELS: Final = ("", "", "", "", "encryption ", "RTT ", "loss ", "MTU ")
 _PATHS: Final = {FAST: "fast path", SLEEVE: "UDP", TCP: "TCP"}
 #: Prefixes of the reasons for not using the fast path that follow from the configuration. Such a
 #: reason is not shown as a fault.
-_CHOSEN: Final = ("it is encrypted", "--no-fastdp", "a peers file")
+_CHOSEN: Final = ("it is encrypted", "--no-fastdp")
 _NICK_LEN_MAX: Final = 40
 #: Maximum number of idle peers that get a row. If there are more, as in a thin mesh, the table
 #: shows only their number.

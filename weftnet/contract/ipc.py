@@ -94,8 +94,7 @@ class ConnectionSpec(msgspec.Struct, frozen=True, tag=False):
     - ``uid``: the connection UID in heartbeats.
     - ``outbound``: True if this node dialled.
     - ``conn``: control's number for the mesh connection. A different number means a different
-      connection with its own state. 0 is a link from a peers file, which is used at once, without
-      heartbeats.
+      connection with its own state.
     - ``heard_us``: the neighbour has confirmed over TCP that it received one of our heartbeats.
     - ``established``, ``acked``: the previous router process had established the connection, and
       had acknowledged one of the neighbour's heartbeats. These two fields preserve the progress of
@@ -103,9 +102,6 @@ class ConnectionSpec(msgspec.Struct, frozen=True, tag=False):
 
     Packet size:
 
-    - ``mtu``: control's upper limit for the overlay MTU, which is the size of the largest inner IP
-      packet in bytes. With 0, the router finds the MTU itself.
-    - ``stack_frag``: the underlay is known to pass IP fragments.
     - ``bridge_loses``: the neighbour is a Weave Net router, whose bridge drops packets that are too
       long without an ICMP error. ``bridge_mtu`` is that bridge's likely MTU, or 0 for no limit.
 
@@ -143,8 +139,6 @@ class ConnectionSpec(msgspec.Struct, frozen=True, tag=False):
     port: int
     uid: int = 0
     outbound: bool = True
-    mtu: int = 0
-    stack_frag: bool = False
     conn: int = 0
     established: bool = False
     acked: bool = False
@@ -522,7 +516,7 @@ class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
 
     All counts begin at the start of the connection.
 
-    - ``state``: "static", "waiting" (the neighbour's address is not known yet), "pending" (our
+    - ``state``: "waiting" (the neighbour's address is not known yet), "pending" (our
       heartbeats are not acknowledged yet), "established" or "failed".
     - ``pmtu_bytes``: the underlay's path MTU; 0 while it is unknown.
     - ``rtt_us``: the median of the last few round-trip times; 0 before the first measurement. See
@@ -547,7 +541,7 @@ class ForwarderReport(msgspec.Struct, frozen=True, tag=False):
     rx_datagrams: int
     rx_bytes: int
     conn: int = 0
-    state: str = "static"
+    state: str = "waiting"
     cipher: str = "none"
     pmtu_bytes: int = 0
     rtt_us: int = 0

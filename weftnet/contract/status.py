@@ -73,10 +73,7 @@ class LinkRecord(_OfPeer, frozen=True):
 
 
 class PeerRecord(_OfPeer, frozen=True):
-    """A peer and its connections.
-
-    ``uid``, ``short_id`` and ``version`` are None for a peer that comes from a peers file.
-    """
+    """A peer and its connections."""
 
     uid: int | None = None
     short_id: int | None = None

@@ -2,7 +2,7 @@
 
 The node takes the first of these names that exists:
 
-1. The name that the user gave with ``--name``.
+1. The name that the user gave with ``--name`` or in a peers file.
 2. The MAC address of an existing bridge. The node or Weave Net router that ran here before has set
    that address to its own peer name.
 3. The name in the state file.
@@ -116,18 +116,20 @@ def assign_name(
     given: PeerName | None,
     bridge: str,
     fresh: Callable[[], PeerName] = random_name,
+    *,
+    is_listed: bool = False,
 ) -> PeerName:
     """Choose the name of this host and store it; ``given`` is the user's ``--name``.
 
     ``fresh`` makes a name for a host that has none. If the node replaces a Weave Net router,
-    ``fresh`` is :func:`weave_name`.
+    ``fresh`` is :func:`weave_name`. A name from a peers file (``is_listed``) may be any six octets.
 
     Raises:
         ConfigError: ``fresh`` raises it; ``given`` is a multicast address and was not this host's
             name before; or the name cannot be written.
     """
     stored = store.name()
-    if given is not None and given.octets[0] & _MULTICAST and given != stored:
+    if given is not None and given.octets[0] & _MULTICAST and given != stored and not is_listed:
         raise ConfigError(
             f"--name: {given} is a multicast address; make the first octet an even number, as in "
             "ce:01:00:00:00:01"

@@ -446,8 +446,8 @@ class MeshControl(Control):
         return self.mesh.summary()
 
     def reload(self) -> None:
-        """Log that there is no file to reread."""
-        log.info("no peers file to reread; change the peers with weft connect and weft forget")
+        """Reread the peers file, if the node has one."""
+        self.mesh.configured.reload()
 
     def cni_problem(self) -> CniProblem | None:
         """Return the problem that keeps this node from serving containers; None without one."""

@@ -26,8 +26,7 @@ def check_options(options: ControlOptions) -> None:
     parse_http_addrs(options.http_addr)
     parse_http_addrs(options.status_addr, "--status-addr")
     parse_http_addrs(options.metrics_addr, "--metrics-addr")
-    if options.static is not None:  # With a peers file, the remaining options do not apply.
-        return
+    _check_static(options)
     check_names(options)
     for peer in options.peers or ():
         parse_peer_text(peer)
@@ -43,6 +42,16 @@ def check_options(options: ControlOptions) -> None:
         from weftnet.control.names import parse_names
 
         parse_names(options, options.bridge, options.docker_bridge)
+
+
+def _check_static(options: ControlOptions) -> None:
+    if options.static is not None and (
+        options.peers or options.kubernetes or options.members_kubeconfig
+    ):
+        raise ConfigError(
+            "--static: the peers file lists all peers; give no others, and omit --kubernetes and "
+            "--members-kubeconfig"
+        )
 
 
 def _check_addresses(options: ControlOptions) -> None:

@@ -33,10 +33,12 @@ from typing import Final, NamedTuple
 
 from weftnet.base.errors import ConfigError, StartRefusedError
 from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.linux.devices import index_of
 from weftnet.options.node import ControlOptions
 from weftnet.options.variables import SECRETS
 from weftnet.state.key_files import KeyFiles
-from weftnet.state.password_record import LockRecord, PasswordRecord, StaticRecord
+from weftnet.state.password_record import LockRecord, PasswordRecord
+from weftnet.state.store import state_path
 
 VARIABLE: Final = SECRETS[0]
 OLD_VARIABLE: Final = SECRETS[1]
@@ -68,6 +70,11 @@ NO_PASSWORD: Final = NodeWarning(
     WarningCode.NO_PASSWORD,
     "no password: anyone who reaches the port can join, read and change everything",
     "run 'weft invite' to encrypt, or give --password-file",
+)
+#: Replaces NO_PASSWORD on a node that admits only known addresses.
+BY_ADDRESS: Final = NodeWarning(
+    WarningCode.NO_PASSWORD,
+    "no password: traffic between hosts is not encrypted, and peers are admitted by their address",
 )
 
 
@@ -162,11 +169,6 @@ def check_password(
             f"--no-password: the node also has a password, by --password-file{others}; remove one "
             "of the two"
         )
-    elif options.static is not None:
-        raise StartRefusedError(
-            "--static: a node with a peers file does not encrypt, so the password would have no "
-            "effect; remove the password, or --static"
-        )
 
 
 def is_locked_by_default(options: ControlOptions, password: Password, *, has_run: bool) -> bool:
@@ -177,15 +179,21 @@ def is_locked_by_default(options: ControlOptions, password: Password, *, has_run
     prefix = options.db_prefix
     if password.value or options.no_password or options.kubernetes or uses_host_keys(options):
         return False
-    if PasswordRecord(prefix).exists() or StaticRecord(prefix).exists():
+    if PasswordRecord(prefix).exists():
         return False
     return LockRecord(prefix).exists() or not has_run
 
 
 def refuse_peers(options: ControlOptions) -> None:
-    """Raise StartRefusedError if a node that has been locked by default is given peers."""
+    """Raise StartRefusedError if the node, which is given peers or a peers file, is locked.
+
+    Control does not refuse a peers file itself, since such a node may have run without leaving any
+    state. A launch from stored options therefore succeeds, and so does one that finds the bridge.
+    """
     password = find_password(options.password_file, os.environ)
-    if options.peers and is_locked_by_default(options, password, has_run=True):
+    has_state = os.path.lexists(state_path(options.db_prefix))
+    has_run = options.static is None or has_state or bool(index_of(options.bridge))
+    if is_locked_by_default(options, password, has_run=has_run):
         raise nothing_chosen()
 
 
@@ -202,7 +210,7 @@ def uses_host_keys(options: ControlOptions) -> bool:
     """Return whether a node starts with host keys."""
     if options.kubernetes:
         return options.host_keys
-    if options.static is not None or options.no_host_keys:
+    if options.no_host_keys:
         return False
     return options.members_kubeconfig is not None or KeyFiles(options.db_prefix).has_list
 

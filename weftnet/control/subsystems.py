@@ -109,7 +109,7 @@ class Subsystems:
         from weftnet.api.app import Services
 
         return Services(
-            commands=self.mesh,
+            commands=self.mesh if self.options.static is None else None,
             members=self._member_commands(),
             ipam=self.ipam,
             networks=self._network_host(),

@@ -161,7 +161,7 @@ async def _examine(options: DoctorOptions) -> list[Check]:
     # Skip the overlap check if the running node has reported an overlap itself, because a node in a
     # pod words the remedy for a cluster.
     is_reported = not overlaps.isdisjoint(each.code for each in from_report(options.node or {}))
-    if options.launch.static is None and not (is_reported and options.has_own_range):
+    if not (is_reported and options.has_own_range):
         checks += await _guarded("overlap", _overlap, options)
     checks += examine_cluster(options.files, options.plan.ranges(options.range_), os.environ)
     node = options.node
@@ -312,8 +312,7 @@ async def _bridge(options: DoctorOptions) -> list[Check]:
         ),
     ]
     # If br_netfilter is not loaded, _bridge_netfilter() reports that instead.
-    is_filtered = bridge_netfilter.is_loaded() and options.launch.static is None
-    for family in options.plan.families if is_filtered else ():
+    for family in options.plan.families if bridge_netfilter.is_loaded() else ():
         tool = bridges.FILTERS[family]
         checks.append(
             either(
@@ -399,7 +398,7 @@ async def _packet_filter(options: DoctorOptions) -> list[Check]:
 
 def _manages_rules(options: DoctorOptions) -> bool:
     launch, backend = options.launch, third_party.Backend.of(os.environ)
-    return launch.static is None and not launch.no_packet_filter and backend is not backend.NONE
+    return not launch.no_packet_filter and backend is not backend.NONE
 
 
 async def _nftables(options: DoctorOptions) -> list[Check]:

@@ -4,9 +4,8 @@ The check traces sample packets through the host's rules. The node never opens a
 only names the blocking rule and the command that opens the port.
 
 The result is a failure if TCP is blocked for a peer that is unreachable, or if TCP is blocked
-completely for all peers. For a node with a static peers file, which uses no TCP, blocked UDP is a
-failure. Anything else is a warning, because the network still works, although it may be slower or
-may work only until the next reconnect.
+completely for all peers. Anything else is a warning, because the network still works, although it
+may be slower or may work only until the next reconnect.
 """
 
 from __future__ import annotations
@@ -68,14 +67,13 @@ class Peer(msgspec.Struct, frozen=True):
 class NodePorts(msgspec.Struct, frozen=True):
     """The ports that a node needs, and the hosts for which it needs them.
 
-    ``listeners`` are the ``IP:PORT`` addresses for metrics and status. ``has_mesh`` is false for a
-    node with a peers file, which needs no TCP. ``is_running`` is false before the launch.
+    ``listeners`` are the ``IP:PORT`` addresses for metrics and status. ``is_running`` is false
+    before the launch.
     """
 
     port: int
     peers: tuple[Peer, ...] = ()
     listeners: tuple[str, ...] = ()
-    has_mesh: bool = True
     uses_vxlan: bool = True
     is_running: bool = False
     bridge: str = DEFAULT_BRIDGE
@@ -94,13 +92,11 @@ class NodePorts(msgspec.Struct, frozen=True):
         """
         if not (router := (report or {}).get("Router")):
             return cls(port, listeners=tuple(listeners), bridge=bridge)
-        has_mesh = router.get("Protocol") != "static"
         return cls(
             router.get("Port") or port,
             tuple(_peers(router)),
             tuple(listeners),
-            has_mesh,
-            uses_vxlan=has_mesh and not router.get("Encryption"),
+            uses_vxlan=not router.get("Encryption"),
             is_running=True,
             bridge=bridge,
         )
@@ -260,7 +256,7 @@ def _examine(ports: NodePorts, editors: Mapping[Chain, Editor], vxlan_state: str
             ports, firewall, hosts or [firewall.anyone(ports.bridge)], vxlan_state
         )
         listeners = [*_listeners(ports, firewall, editors)]
-    states = [(_state(each, ports, len(hosts)), each) for each in blockages]
+    states = [(_state(each, len(hosts)), each) for each in blockages]
     states.sort(key=lambda each: each[0] != FAIL)
     checks = [_check(state, each, editors, len(hosts)) for state, each in states[:_NAMED_MAX]]
     if more := len(states[_NAMED_MAX:]):
@@ -275,7 +271,7 @@ def _blockages(
     ports: NodePorts, firewall: _Firewall, hosts: Sequence[_Host], vxlan_state: str
 ) -> list[_Blockage]:
     # A node that does not use the fast path has no VXLAN socket.
-    has_vxlan = ports.has_mesh and (not ports.is_running or bool(udp_listeners(ports.port + 1)))
+    has_vxlan = not ports.is_running or bool(udp_listeners(ports.port + 1))
     groups = defaultdict[tuple[int, bool], list[_Host]](list)
     for host in hosts:
         peer = host.peer or Peer("", (), uses_vxlan=ports.uses_vxlan)
@@ -302,11 +298,10 @@ def _packets(
     """
     for inbound, source, port in ((True, peer_port, ports.port), (False, ports.port, peer_port)):
         server, to = range(source, source + 1), range(port, port + 1)
-        if ports.has_mesh:
-            tcp, replies = Opening("tcp", port), Opening("tcp", source, is_reply=True)
-            yield Packet(inbound, "tcp", EPHEMERAL, to), (_Kind.SYN, tcp)
-            yield Packet(inbound, "tcp", EPHEMERAL, to, ESTABLISHED), (_Kind.TCP, tcp)
-            yield Packet(inbound, "tcp", server, EPHEMERAL, ESTABLISHED), (_Kind.REPLY, replies)
+        tcp, replies = Opening("tcp", port), Opening("tcp", source, is_reply=True)
+        yield Packet(inbound, "tcp", EPHEMERAL, to), (_Kind.SYN, tcp)
+        yield Packet(inbound, "tcp", EPHEMERAL, to, ESTABLISHED), (_Kind.TCP, tcp)
+        yield Packet(inbound, "tcp", server, EPHEMERAL, ESTABLISHED), (_Kind.REPLY, replies)
         udp, sources = Opening("udp", port), _UNPRIVILEGED if inbound else server
         yield Packet(inbound, "udp", sources, to), (_Kind.FIRST_UDP, udp)
         yield Packet(inbound, "udp", sources, to, ESTABLISHED), (_Kind.UDP, udp)
@@ -320,10 +315,8 @@ def _blocks_all_tcp(kinds: set[_Kind]) -> bool:
     return {_Kind.TCP, _Kind.REPLY} <= kinds
 
 
-def _state(blockage: _Blockage, ports: NodePorts, host_count: int) -> str:
+def _state(blockage: _Blockage, host_count: int) -> str:
     known = [(host.peer, kinds) for host, kinds in blockage.hosts.items() if host.peer]
-    if not ports.has_mesh:
-        return FAIL if any(_Kind.UDP in kinds for _, kinds in known) else WARN
     is_alone = 0 < host_count == sum(_blocks_all_tcp(kinds) for _, kinds in known)
     is_lost = any(
         not peer.is_reachable and kinds & {_Kind.SYN, _Kind.TCP, _Kind.REPLY}

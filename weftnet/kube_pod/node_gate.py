@@ -38,6 +38,7 @@ from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Notification
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.membership.mesh_warnings import WARNING_S
+from weftnet.control.password import BY_ADDRESS
 from weftnet.kube_api.api import Api
 from weftnet.kube_api.errors import NOT_FOUND, ApiError, decode
 from weftnet.kube_api.events import REPEAT_S
@@ -71,10 +72,6 @@ _POLL_S: Final = scaled(5.0)
 #: Shortest interval between two reads of the ConfigMap.
 _SHARE_S: Final = scaled(30.0)
 _SHOWN_MAX: Final = 16
-_UNENCRYPTED: Final = NodeWarning(
-    WarningCode.NO_PASSWORD,
-    "no password: traffic between hosts is not encrypted, and peers are admitted by their address",
-)
 
 ANNOTATION: Final = "weft/outside-peers"
 
@@ -180,7 +177,7 @@ class NodeGate:
         found = [*membership.warnings, *self._warnings()]
         networks = self._rule.networks or ()
         if not self._rule.is_open(time.time()) and all(each.prefixlen for each in networks):
-            found = [_UNENCRYPTED if each.code is _UNENCRYPTED.code else each for each in found]
+            found = [BY_ADDRESS if each.code is BY_ADDRESS.code else each for each in found]
         return replace(membership, warnings=tuple(found), refused=self._refused)
 
     def _warnings(self) -> Iterator[NodeWarning]:

@@ -104,20 +104,16 @@ class Host(Machine):
         return str(self._inside / "weave.sock")
 
     @property
-    def peers_path(self) -> str:
-        """Path of the peers file, valid inside the lab; edit it at ``run_path / "peers.toml"``."""
-        return str(self._inside / "peers.toml")
-
-    @property
     def control_group(self) -> str:
         """Name of the cgroup for this host's containers, which ends with the lab."""
         return f"{self.namespaces.control_group}/{self.name}"
 
-    def write_peers(self, text: str) -> None:
-        """Replace this host's peers file atomically, as an editor would."""
+    def write_peers(self, text: str) -> str:
+        """Replace this host's peers file atomically; return its path, valid inside the lab."""
         fresh = self.run_path / "peers.toml.new"
         fresh.write_text(text)
         fresh.rename(self.run_path / "peers.toml")
+        return str(self._inside / "peers.toml")
 
     @property
     def state_prefix(self) -> str:
@@ -135,20 +131,14 @@ class Host(Machine):
         self,
         *,
         mtu: int | Literal["auto"] = "auto",
-        peers: Sequence[str] | None = None,
+        peers: Sequence[str] = (),
         password: str | None = None,
     ) -> list[str]:
-        """Return the ``weft launch`` command line for this host.
-
-        With ``peers``, even an empty list, the node joins the mesh. With None it reads the lab's
-        peers file.
-        """
+        """Return the ``weft launch`` command line for this host, which is to dial ``peers``."""
         argv = [*weft_argv(), "launch", "--nickname", self.name, "--weave-bridge", BRIDGE]
         argv += ["--control-socket", self.control_socket, "--http-addr", self.http_socket]
         argv += ["--host", self.address] if len(self.underlay) == 1 else []
         argv += ["--mtu", str(mtu), "--db-prefix", self.state_prefix]
-        if peers is None:
-            return [*argv, "--static", self.peers_path]
         argv += ["--name", self.peer_name]
         if password is not None:
             argv += ["--password-file", self.write_password(password)]
@@ -159,7 +149,7 @@ class Host(Machine):
         *options: str,
         mtu: int | Literal["auto"] = "auto",
         attach: bool = True,
-        peers: Sequence[str] | None = None,
+        peers: Sequence[str] = (),
         password: str | None = None,
         cipher: str | None = None,
         locked: bool = False,
@@ -167,7 +157,7 @@ class Host(Machine):
     ) -> None:
         """Start ``weft launch`` with more ``options``, wait until it is ready, attach containers.
 
-        For ``peers``, see :meth:`launch_argv`. With ``cipher``, the node offers only that cipher.
+        The node dials ``peers``. With ``cipher``, the node offers only that cipher.
         A node that has never had a password or token runs unencrypted, unless ``locked``.
 
         Raises:

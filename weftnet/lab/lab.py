@@ -161,9 +161,8 @@ class Lab:
             lines.append(f"link set {host.port} master {SWITCH} up")
         lines.append(f"link set {SWITCH} mtu {mtu}")
         self._switch.ip(*lines)
-        peers = plan.peers_file(self.nodes, self.topology, self._families[0][0])
         for host in self.hosts:
-            self._fill_host(host, peers)
+            self._fill_host(host)
 
     def new_node(self, name: str) -> Node:
         """Add an empty namespace, with the lab's sysctls and loopback up."""
@@ -181,8 +180,7 @@ class Lab:
         self._configure(host)
         return host
 
-    def _fill_host(self, host: Host, peers: str) -> None:
-        host.write_peers(peers)
+    def _fill_host(self, host: Host) -> None:
         host.connect_uplink()
         for number in range(1, self._containers_per_host + 1):
             self.add_container(host, number)
@@ -239,16 +237,15 @@ class Lab:
         *options: str,
         mtu: int | Literal["auto"] = "auto",
         connect_timeout_s: float | None = _TIMEOUT_S,
-        mesh: bool = False,
+        mesh: bool = True,  # noqa: ARG002
         password: str | None = None,
         cipher: str | None = None,
         keys: bool = False,
     ) -> None:
         """Start all nodes, attach all containers, and wait until the containers reach each other.
 
-        By default the nodes read the lab's peers file. With ``mesh``, ``keys`` or ``password``,
-        they join the mesh instead. In the topology "mesh", each node then connects to the first
-        host and discovers the others. In a line or ring, it connects only to its neighbours.
+        In the topology "mesh", each node connects to the first host and discovers the others. In a
+        line or ring, it connects only to its neighbours.
 
         With ``keys``, the first host invites all others, which join with its tokens. If
         ``connect_timeout_s`` is None, the method does not wait for the containers.
@@ -257,11 +254,10 @@ class Lab:
             WeftError: a router does not start, or a container stays unreachable.
         """
         failures: list[WeftError] = []
-        joins = mesh or keys or password is not None
-        flags = ["--no-discovery"] if joins and self.topology != "mesh" else []
+        flags = ["--no-discovery"] if self.topology != "mesh" else []
 
         async def start(host: Host) -> None:
-            peers = self.targets(host) if joins else None
+            peers = self.targets(host)
             try:
                 join = []
                 if keys and host is self.hosts[0]:

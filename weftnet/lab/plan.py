@@ -77,23 +77,9 @@ def container_mac(host: int, container: int) -> str:
 
 
 def links(nodes: int, topology: Topology) -> Iterator[tuple[int, int]]:
-    """Yield the pairs of neighbours; none for a mesh, whose peers file needs no links."""
+    """Yield the pairs of neighbours; none for a mesh, where all hosts are neighbours."""
     if topology == "mesh":
         return
     yield from pairwise(range(1, nodes + 1))
     if topology == "ring" and nodes > 2:
         yield nodes, 1
-
-
-def peers_file(nodes: int, topology: Topology, family: Family = Family.IPV4) -> str:
-    """Return the peers file for ``weft launch --static`` as TOML."""
-    parts = [
-        f'[[peer]]\nname = "{peer_name(host)}"\nnickname = "{host_name(host)}"\n'
-        f'address = "{underlay_address(host, family)}"\n'
-        for host in range(1, nodes + 1)
-    ]
-    parts += [
-        f'[[link]]\nbetween = ["{host_name(one)}", "{host_name(other)}"]\n'
-        for one, other in links(nodes, topology)
-    ]
-    return "\n".join(parts)

@@ -141,8 +141,7 @@ def is_recursive(bridge: str, addr: str, source: str = "") -> bool:
     """
     if not addr or not (index := index_of(bridge)):
         return False
-    # Fall back to a lookup without a source. ``source`` may come from a static peers file, and
-    # behind NAT that file has a public address, which is not an address of this host.
+    # Fall back to a lookup without a source, since the host may have lost the address ``source``.
     if (_interface_to(addr, source) or _interface_to(addr)) != index:
         return False
     if index not in map(_interface_to, _ELSEWHERE):

@@ -43,7 +43,7 @@ async def resolve(text: str) -> ConfiguredPeer:
         ConfigError: the text is malformed, or the name has no address.
     """
     host, port = parse_peer_text(text)
-    if (ip := _address(text, host, port)) is not None:
+    if (ip := literal_address(text, host, port)) is not None:
         return ConfiguredPeer(text, ip, port)
     results = await _look_up(host)
     found = [ip for family in Family for ip in results.get(family, ())]
@@ -80,7 +80,7 @@ async def _look_up(host: str) -> dict[Family, list[str]]:
     return results
 
 
-def _address(text: str, host: str, port: int | None) -> str | None:
+def literal_address(text: str, host: str, port: int | None) -> str | None:
     """Return ``host`` in its usual spelling if it is an address; None for a name.
 
     Raises:

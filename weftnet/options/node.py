@@ -217,8 +217,8 @@ class PeerOptions:
     static: Path | None = _identity(
         "--static",
         None,
-        "Read a fixed list of peers from this file instead of joining a mesh. The file must be "
-        "the same on every host.",
+        "Take this node's name and its peers from this file, which is the same on every host, and "
+        "admit no other address. This implies --no-discovery.",
         metavar="FILE",
     )
     name: str | None = _identity(
@@ -450,7 +450,7 @@ class IpamOptions:
 
 @group
 class NameOptions:
-    """The DNS options. They have no effect with a peers file or on Kubernetes."""
+    """The DNS options. They have no effect on Kubernetes."""
 
     no_dns: bool = _names("--no-dns", False, "Turn off DNS on this host.")
     dns_domain: str = _names(
@@ -493,7 +493,7 @@ class NameOptions:
 
 @group
 class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
-    """The options of control. With a peers file (``static``), most of them do not apply."""
+    """The options of control."""
 
     flood_limit: int = _data_path(
         "--flood-limit",

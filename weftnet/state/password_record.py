@@ -2,7 +2,6 @@
 
     <db-prefix>encrypted      the node last ran with a password or host keys
     <db-prefix>locked         the node has never been launched with --no-password
-    <db-prefix>unencrypted    a node with a peers file, which has no state file, has run
 
 The records are kept outside the state file for two reasons. A standby node, which waits to replace
 the running node, cannot open the state file. And an operator moves a damaged state file away, which
@@ -67,11 +66,5 @@ class LockRecord(_Record):
     _NAME = "locked"
 
 
-class StaticRecord(_Record):
-    """The record that a node has run with a peers file, and thus unencrypted."""
-
-    _NAME = "unencrypted"
-
-
 #: All kinds of records.
-RECORDS = (PasswordRecord, LockRecord, StaticRecord)
+RECORDS = (PasswordRecord, LockRecord)

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.launch.supervised import CONTROL, ROUTER, Supervised, python_argv, scripted
-from tests.control.processes import PEERS
+from tests.control.processes import control_arguments
 from tests.waiting import until_sync
 
 pytestmark = pytest.mark.slow
@@ -169,11 +169,9 @@ def test_notifications_from_other_processes_are_ignored(tmp_path: Path) -> None:
 
 
 def test_the_real_control_with_a_router(tmp_path: Path) -> None:
-    peers, link, api = tmp_path / "peers.toml", tmp_path / "router.sock", tmp_path / "weave.sock"
-    peers.write_text(PEERS)
-    control = [sys.executable, "-m", "weftnet.cli", "control", "--static", str(peers)]
-    control += ["--nickname", "host1", "--control-socket", str(link), "--http-addr", str(api)]
-    control += ["--no-password", "--db-prefix", f"{tmp_path}/weft-"]
+    link, api = tmp_path / "router.sock", tmp_path / "weave.sock"
+    control = [sys.executable, "-m", "weftnet.cli", *control_arguments(tmp_path)]
+    control += ["--control-socket", str(link), "--http-addr", str(api)]
     router = [
         sys.executable,
         "-m",

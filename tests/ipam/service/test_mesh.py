@@ -224,7 +224,7 @@ def test_commands_without_allocation(tmp_path: Path) -> None:
             done = weft(*command, "--http-addr", str(member.api))
             assert done.returncode == 1
             assert done.stderr.startswith(
-                f"weft: {command[0]}: this node does not allocate addresses (--static, or "
+                f"weft: {command[0]}: this node does not allocate addresses (it has no "
             )
         done = weft("status", "ipam", "--http-addr", str(member.api))
         assert done.returncode == 1

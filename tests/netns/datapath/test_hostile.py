@@ -48,8 +48,6 @@ REASONS: dict[str, tuple[str, ...]] = {
     "drop_unknown_peer": ("trailing", "unknown_peer", "unknown_peer"),
     "drop_own_source": ("own_source",),
     "drop_short_frame": ("short_frame",),
-    "drop_stray_special": ("stray_special",),
-    "special_frames": ("heartbeat",),
 }
 #: From other addresses, records are dropped before their peers are looked up.
 STRANGERS_REASONS = (
@@ -68,6 +66,7 @@ async def lab() -> AsyncIterator[Lab]:
     """Start routers on three hosts."""
     async with Lab(3) as built:
         await built.start_weft()
+        await built.converged()
         yield built
 
 
@@ -100,16 +99,19 @@ async def test_everything_is_counted_under_its_reason(lab: Lab, hostile_tool: Pa
     await until(all_there, "every datagram was read", poll_s=0.2)
     found = grown(before, await counters(victim))
     assert found.get("drop_socket_buffer", 0) == 0
-    # whether a forged heartbeat is looked at depends on how many came before it in its second
-    heartbeats = found.get("special_frames", 0) + found.pop("drop_special_flood", 0)
-    found["special_frames"] = heartbeats
+    # Whether a forged heartbeat is looked at depends on how many came before it in its second. If
+    # it is, its UID is wrong. The neighbours' own heartbeats may exceed the limit too.
+    unread = found.pop("drop_special_flood", 0)
+    genuine = found["special_frames"] + unread - sent["heartbeat"]
+    forged = sent["stray_special"] + sent["heartbeat"]
+    assert 0 <= found.pop("drop_stray_special") + unread - forged <= genuine < 10
     expected = {name: sum(sent[kind] for kind in kinds) for name, kinds in REASONS.items()}
     assert {name: found.get(name, 0) for name in expected} == expected
     # Nothing of it went further, to the bridge or to other peers.
     other = {name for name in found if name.startswith("drop_")} - expected.keys()
     assert other == set()
     assert found.get("relayed_frames", 0) == 0
-    assert found["delivered_frames"] < 100, "only what the hosts' own stacks chat about"
+    assert found.get("delivered_frames", 0) < 100, "only what the hosts' own stacks chat about"
 
 
 @pytest.mark.alone

@@ -15,7 +15,7 @@ import anyio
 import pytest
 
 from tests.lab.vlan import add_vlan
-from tests.netns.support import PASSWORD, TcpFlow, UdpFlow, counters, netns, send
+from tests.netns.support import PASSWORD, TcpFlow, UdpFlow, counters, drop_fragments, netns, send
 from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
 
@@ -106,6 +106,7 @@ async def _offloads(case: OffloadCase, sender: Container, receiver: Container) -
 async def test_tcp_and_udp(stream_tool: Path, mtu: int) -> None:
     async with Lab(2) as lab:
         await lab.start_weft(mtu=mtu)
+        await lab.converged()
         one, other = lab.containers
         assert one.mtu("eth0") == mtu
         _add_vlans(one, other)
@@ -133,6 +134,7 @@ def mtu_payload(mtu: int, case: OffloadCase) -> int:
 async def test_a_large_file(stream_tool: Path) -> None:
     async with Lab(2) as lab:
         await lab.start_weft()
+        await lab.converged()
         one, other = lab.containers
         sent = await send(
             stream_tool, TcpFlow(one, other, other.ipv4, bytes_=LARGE_BYTES), timeout_s=170
@@ -165,6 +167,7 @@ async def test_mixed_flows_at_once(stream_tool: Path, *, offloads: bool) -> None
     """Segments of many flows, sizes and IP versions are mixed in each batch."""
     async with Lab(2) as lab:
         await lab.start_weft(mtu=9000)
+        await lab.converged()
         one, other = lab.containers
         _add_vlans(one, other)
         for container in (one, other):
@@ -180,7 +183,6 @@ async def test_mixed_flows_at_once(stream_tool: Path, *, offloads: bool) -> None
 async def test_the_anyio_pipeline_alone(stream_tool: Path, password: str | None) -> None:
     """With ``--loops none`` neither the kernel nor a worker forwards a frame."""
     async with Lab(2) as lab:
-        # a mesh, since only that would have a fast path
         await lab.start_weft("--loops", "none", mtu=9000, mesh=True, password=password)
         one, other = lab.containers
         _add_vlans(one, other)
@@ -201,7 +203,9 @@ async def test_the_anyio_pipeline_alone(stream_tool: Path, password: str | None)
 async def test_datagrams_that_may_be_fragmented(stream_tool: Path) -> None:
     """The router fragments long packets without DF, and the container reassembles them."""
     async with Lab(3, "line") as lab:
+        await drop_fragments(lab)
         await lab.start_weft(mtu=9000)
+        await lab.converged()
         first, _, last = lab.containers
         before = await counters(lab.hosts[0])
         flow = UdpFlow(first, last, last.ipv4, 400, 8972, df=False)

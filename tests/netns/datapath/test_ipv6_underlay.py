@@ -90,7 +90,7 @@ async def test_a_host_with_both_families_relays(stream_tool: Path) -> None:
         assert "frame injected" in logging.weft.stderr()
 
 
-async def test_static_links(stream_tool: Path) -> None:
+async def test_jumbo_frames(stream_tool: Path) -> None:
     async with Lab(2, underlay="ipv6", underlay_mtu=9000) as lab:
         await lab.start_weft()
         one, other = lab.containers

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.lab.vlan import add_vlan
-from tests.netns.support import TcpFlow, counters, netns, send
+from tests.netns.support import TcpFlow, counters, drop_fragments, netns, send
 from tests.waiting import until
 from weftnet.lab.container import Container
 from weftnet.lab.lab import Lab
@@ -72,15 +72,6 @@ async def _arrives(receiver: socket.socket, data: bytes) -> None:
     await until(there, f"{len(data)} bytes of multicast arrive")
 
 
-async def _drop_fragments(lab: Lab) -> None:
-    rules = (
-        "add table bridge fragments; "
-        "add chain bridge fragments forward { type filter hook forward priority 0; }; "
-        "add rule bridge fragments forward ether type ip ip frag-off & 0x3fff != 0 drop"
-    )
-    await lab.switch.run("nft", rules)
-
-
 @pytest.mark.daily
 @pytest.mark.parametrize("overlay", ["fastdp", "sleeve"])
 @pytest.mark.parametrize(
@@ -94,7 +85,7 @@ async def test_multicast_of_every_size_reaches_a_narrower_host(
     async with Lab(3) as lab:
         lab.hosts[2].set_underlay_mtu(1400)
         if not fragments:
-            await _drop_fragments(lab)
+            await drop_fragments(lab)
         await lab.start_weft(*(["--no-fastdp"] if overlay == "sleeve" else []), mesh=True)
         await lab.converged(overlay=overlay)
 
@@ -126,7 +117,7 @@ async def test_multicast_of_every_size_reaches_a_narrower_host(
 async def test_vlans_work_where_fragments_get_lost(stream_tool: Path) -> None:
     """Full packets of VLAN interfaces are 4 bytes too long, because their MTU ignores the tag."""
     async with Lab(2) as lab:
-        await _drop_fragments(lab)
+        await drop_fragments(lab)
         await lab.start_weft(mesh=True)
         # The kernel may forward the ping of start_weft() before the routers have their routes.
         # The packets below are too long for the kernel's path, so they need those routes.

@@ -25,6 +25,7 @@ async def shared_lab(anyio_backend: object) -> AsyncIterator[Lab]:
     """Start two nodes for the tests whose damage the node repairs."""
     async with Lab(2) as built:
         await built.start_weft("--capture", "packet")
+        await built.converged()
         yield built
 
 
@@ -36,6 +37,7 @@ async def shared_lab(anyio_backend: object) -> AsyncIterator[Lab]:
 async def test_all_kinds_of_traffic(stream_tool: Path, *, offloads: bool) -> None:
     async with Lab(2) as lab:
         await lab.start_weft("--capture", "packet")
+        await lab.converged()
         one, other = lab.containers
         for container in (one, other):
             await container.offloads(on=offloads)
@@ -65,6 +67,7 @@ async def test_all_kinds_of_traffic(stream_tool: Path, *, offloads: bool) -> Non
 async def test_jumbo_frames(stream_tool: Path) -> None:
     async with Lab(2) as lab:
         await lab.start_weft("--capture", "packet", mtu=65535)
+        await lab.converged()
         one, other = lab.containers
         assert one.mtu("eth0") == 65535
         for address in (other.ipv4, other.ipv6):
@@ -76,7 +79,7 @@ async def test_jumbo_frames(stream_tool: Path) -> None:
 async def test_both_kinds_in_one_cluster(stream_tool: Path, other_capture: str) -> None:
     async with Lab(2) as lab:
         await lab.hosts[0].start_weft("--capture", "packet")
-        await lab.hosts[1].start_weft("--capture", other_capture)
+        await lab.hosts[1].start_weft("--capture", other_capture, peers=[lab.hosts[0].address])
         await lab.wait_connected()
         one, other = lab.containers
         await send(stream_tool, TcpFlow(one, other, other.ipv4, bytes_=STREAM_BYTES))
@@ -133,6 +136,7 @@ async def test_the_other_kind_on_the_same_host(first: str, then: str) -> None:
     """The node names the interface that is in the way, and the command to delete it."""
     async with Lab(2) as lab:
         await lab.start_weft("--capture", first)
+        await lab.converged()
         host = lab.hosts[0]
         await host.stop_weft()
         argv = (*host.launch_argv(), "--capture", then)

@@ -67,6 +67,7 @@ async def shared_lab(anyio_backend: object) -> AsyncIterator[Lab]:
     """Start two nodes for the tests that only send frames and count."""
     async with Lab(2, containers=2) as built:
         await built.start_weft()
+        await built.converged()
         yield built
 
 
@@ -82,6 +83,7 @@ async def shared_lab(anyio_backend: object) -> AsyncIterator[Lab]:
 async def test_groups_reach_everybody_once(nodes: int, topology: str) -> None:
     async with Lab(nodes, topology, containers=2) as lab:
         await lab.start_weft()
+        await lab.converged()
         groups = {
             "broadcast": "ff:ff:ff:ff:ff:ff",
             "multicast": "01:00:5e:01:02:03",
@@ -112,6 +114,7 @@ async def test_spanning_tree_frames_stay_on_the_host(shared_lab: Lab) -> None:
 async def test_a_known_address_reaches_one_only(topology: str) -> None:
     async with Lab(3, topology, containers=2) as lab:
         await lab.start_weft()
+        await lab.converged()
         source, target = lab.containers[0], lab.containers[-1]
         assert (await source.ping(target)).lost == 0
         got = await _arrivals(lab, source, target.mac)
@@ -132,6 +135,7 @@ async def test_local_traffic_stays_local(shared_lab: Lab) -> None:
 async def test_a_relay_learns_nothing_of_what_is_not_for_it() -> None:
     async with Lab(3, "line") as lab:
         await lab.start_weft()
+        await lab.converged()
         first, _, last = lab.containers
         stranger = new_container(lab, lab.hosts[0], 7)
         stranger.ip(f"neigh replace {last.ipv4} lladdr {last.mac} dev eth0")
@@ -173,6 +177,7 @@ async def _moves(lab: Lab, old: Container, host_index: int, witness: Container) 
 async def test_a_container_that_moves_is_found(topology: str) -> None:
     async with Lab(3, topology, containers=2) as lab:
         await lab.start_weft()
+        await lab.converged()
         mover, witness = lab.hosts[0].containers[0], lab.hosts[1].containers[0]
         beside = lab.hosts[0].containers[1]
         assert (await mover.ping(witness)).lost == 0

@@ -19,7 +19,7 @@ from scapy.layers.inet import ICMP, IP
 from scapy.layers.inet6 import ICMPv6PacketTooBig
 from scapy.layers.l2 import Ether
 
-from tests.netns.support import OVERHEAD, counters, grown, netns
+from tests.netns.support import OVERHEAD, counters, drop_fragments, grown, netns
 from tests.waiting import until
 from weftnet.lab.container import Container
 from weftnet.lab.frames import bad_checksums
@@ -67,7 +67,9 @@ def unlike(shared_unlike: Lab) -> Lab:
 async def shared_pair(anyio_backend: object) -> AsyncIterator[Lab]:
     """Connect two hosts whose containers may send more than the underlay carries."""
     async with Lab(2) as built:
+        await drop_fragments(built)
         await built.start_weft(mtu=9000)
+        await built.converged()
         yield built
 
 
@@ -78,7 +80,9 @@ async def shared_line(anyio_backend: object) -> AsyncIterator[Lab]:
         _, h2, h3 = built.hosts
         for host, other in ((h2, h3), (h3, h2)):
             host.ip(f"route add {other.address}/32 dev eth0 mtu {NARROW_UNDERLAY_MTU}")
+        await drop_fragments(built)
         await built.start_weft(mtu=9000)
+        await built.converged()
         yield built
 
 
@@ -258,8 +262,9 @@ async def test_the_router_of_a_narrow_bridge_sends_icmp() -> None:
     async with Lab(2, underlay_mtu=9000) as lab:
         first, second = lab.hosts
         await first.start_weft(mtu=1400)
-        await second.start_weft(mtu=65535)
+        await second.start_weft(mtu=65535, peers=[first.address])
         await lab.wait_connected()
+        await lab.converged()
         one, other = lab.containers
         before = await counters(first)
         assert await _reported_mtu(other, one.ipv4, 5000) == 1400
@@ -274,6 +279,7 @@ async def test_a_container_with_a_larger_mtu_than_the_bridge(capture: str) -> No
     """Containers that an earlier router attached have such an MTU; their packets are not lost."""
     async with Lab(2) as lab:
         await lab.start_weft("--capture", capture)
+        await lab.converged()
         one, other = lab.containers
         assert one.host.mtu("weave") == OVERLAY_MTU
         for container in lab.containers:

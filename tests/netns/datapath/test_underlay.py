@@ -119,7 +119,8 @@ def _says_too_big_in_a_vlan(record: Record) -> bool:
 @pytest.mark.weave_smoke(101)
 async def test_mesh(stream_tool: Path) -> None:
     async with Lab(3, "mesh", underlay_mtu=MTU) as lab:
-        await lab.start_weft()
+        await lab.start_weft("--no-fastdp")
+        await lab.converged()
         captured = await _record(lab, stream_tool)
         _assert_conforms(captured)
         _assert_every_kind_was_there(captured)
@@ -137,7 +138,8 @@ async def test_mesh(stream_tool: Path) -> None:
 @pytest.mark.daily
 async def test_line_relays_and_keeps_the_source(stream_tool: Path) -> None:
     async with Lab(3, "line", underlay_mtu=MTU) as lab:
-        await lab.start_weft()
+        await lab.start_weft("--no-fastdp")
+        await lab.converged()
         captured = await _record(lab, stream_tool)
         _assert_conforms(captured)
         _assert_every_kind_was_there(captured)
@@ -180,7 +182,8 @@ async def test_line_relays_and_keeps_the_source(stream_tool: Path) -> None:
 async def test_jumbo_underlay(stream_tool: Path, *, underlay_offloads: bool) -> None:
     """Datagrams fill a larger underlay MTU, with and without offloads of the network card."""
     async with Lab(2, underlay_mtu=4000, underlay_offloads=underlay_offloads) as lab:
-        await lab.start_weft()
+        await lab.start_weft("--no-fastdp")
+        await lab.converged()
         one, other = lab.containers
         assert one.mtu("eth0") == 4000 - 62
         with lab.hosts[0].capture() as capture:

@@ -47,10 +47,10 @@ def read(packets: Iterable[Packet]) -> list[Seen]:
 
 
 def records(seen: Iterable[Seen], *, outgoing: bool) -> Iterator[Record]:
-    """Return the records of the datagrams in one direction."""
+    """Return the records of the datagrams in one direction, without heartbeats and tests."""
     for one in seen:
         if one.outgoing == outgoing:
-            yield from one.datagram.records
+            yield from (each for each in one.datagram.records if each.kind == "data")
 
 
 def oversized(packets: Iterable[Packet], mtu: int) -> list[int]:
@@ -85,6 +85,8 @@ def _faults(one: Seen) -> Iterator[str]:
     for record in datagram.records:
         if not {record.source, record.destination} <= known:
             yield f"unknown peer in {record.describe()}"
+        if record.kind != "data":
+            continue
         yield from _channel_faults(record.frame, df=datagram.dont_fragment)
         wrong = bad_checksums(record.frame)
         if wrong:

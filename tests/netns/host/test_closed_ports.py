@@ -220,8 +220,8 @@ def test_an_ipv6_underlay(site: FirewalledHost, rules: str) -> None:
 
 
 def test_it_fails_only_where_the_network_is_broken(site: FirewalledHost) -> None:
-    def states(*peers: Peer, has_mesh: bool = True) -> list[str]:
-        return [each.state for each in site.examine(NodePorts(PORT, peers, has_mesh=has_mesh))]
+    def states(*peers: Peer) -> list[str]:
+        return [each.state for each in site.examine(NodePorts(PORT, peers))]
 
     peer, other = Peer("h2", (OUTSIDE,)), Peer("h3", ("192.0.2.3",))
     lost = Peer("h2", (OUTSIDE,), is_reachable=False)
@@ -231,7 +231,7 @@ def test_it_fails_only_where_the_network_is_broken(site: FirewalledHost) -> None
     assert (states(), states(peer, other), states(peer)) == ([], [WARN], [FAIL])
     assert states(Peer("h2", (OUTSIDE, "2001:db8::2"), is_reachable=False)) == []
     site.sh("nft delete table inet t;" + chain("input", "udp dport 6783 drop"))
-    assert (states(lost), states(peer, has_mesh=False)) == ([WARN], [FAIL])
+    assert states(lost) == [WARN]
 
 
 def test_vxlan_is_tracked_if_the_node_installs_no_rules(site: FirewalledHost) -> None:

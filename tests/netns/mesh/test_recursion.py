@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import socket
 
-import pytest
-
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.base.ip import RECURSIVE_ROUTE
@@ -18,26 +16,23 @@ from weftnet.lab.lab import Lab
 pytestmark = netns()
 
 
-@pytest.mark.parametrize("mesh", [True, False], ids=["connection", "peers file"])
-async def test_a_neighbour_gets_nothing_while_its_route_leads_into_the_overlay(mesh):
+async def test_a_neighbour_gets_nothing_while_its_route_leads_into_the_overlay():
     async with Lab(2) as lab:
-        await lab.start_weft("--no-packet-filter", mesh=mesh)
+        await lab.start_weft("--no-packet-filter")
         one, other = lab.hosts
 
         async def responds() -> bool:
             return (await one.containers[0].ping(other.containers[0], count=1, wait_s=0.5)).ok
 
         async def is_refused() -> bool:
-            said = await one.weft_status("connections") if mesh else one.weft.stderr()
-            return RECURSIVE_ROUTE in said
+            return RECURSIVE_ROUTE in await one.weft_status("connections")
 
         await until(responds, "frames arrive")
         one.ip(
             f"neigh add {other.address} lladdr 0a:00:00:00:00:01 dev {BRIDGE}",
             f"route add {other.address} dev {BRIDGE}",
         )
-        if mesh:
-            await one.weft_command("connect", other.address, f"--http-addr={one.http_socket}")
+        await one.weft_command("connect", other.address, f"--http-addr={one.http_socket}")
         await until(is_refused, "the route is noticed", poll_s=0.3)
         with one.capture(BRIDGE) as capture:
             assert not await responds()

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 
+from tests.netns.mesh.test_peers_file import peers_file
 from tests.netns.support import Pinging, netns, picture
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
@@ -24,7 +25,7 @@ pytestmark = netns()
 
 PORT = 6783
 #: Time, level, logger, message: see weftnet/base/log.py.
-_LOG_RECORD = re.compile(r"^\d{4}-\d\d-\d\dT\S+ (DEBUG|INFO|WARNING) ")
+_LOG_RECORD = re.compile(r"^\d{4}-\d\d-\d\dT\S+ (DEBUG|INFO|WARNING|ERROR) ")
 #: Drops two privileges of root and keeps everything else.
 _UNPRIVILEGED = ("setpriv", "--inh-caps", "-all", "--bounding-set", "-net_admin,-net_raw")
 _BLIND = ("setpriv", "--inh-caps", "-all", "--bounding-set", "-dac_override,-dac_read_search")
@@ -76,8 +77,6 @@ async def _refused(host: Host, *options: str, complaint: str, before: tuple[str,
         pytest.param(("--weave-bridge", "a-name-longer-than-15"), "--weave-bridge", id="bridge"),
         pytest.param(("--host", "fe80::1"), "--host.*one link", id="host-link-local"),
         pytest.param(("--host", "10.99.0.77"), "--host.*10.99.0.77", id="host-not-local"),
-        pytest.param(("--nickname", "nobody"), "--nickname.*nobody", id="nickname"),
-        pytest.param(("--name", "ce:07:00:00:00:07"), "--name.*ce:07", id="name"),
         pytest.param(("--http-addr", "nowhere"), "--http-addr", id="http-addr"),
         pytest.param(("--control-socket", "/proc/version/x"), "--control-socket", id="socket"),
         pytest.param(("--log-level", "loud"), "--log-level", id="log-level"),
@@ -85,6 +84,16 @@ async def _refused(host: Host, *options: str, complaint: str, before: tuple[str,
 )
 async def test_wrong_option(host: Host, options: tuple[str, ...], complaint: str) -> None:
     await _refused(host, *options, complaint=complaint)
+
+
+@pytest.mark.daily
+@pytest.mark.parametrize("option", [("--name", "ce:07:00:00:00:07"), ("--nickname", "nobody")])
+async def test_no_entry_in_the_peers_file(host: Host, option: tuple[str, str]) -> None:
+    argv = host.launch_argv()
+    del argv[argv.index("--name") : argv.index("--name") + 2]
+    host.launch_argv = lambda **_: argv  # type: ignore[method-assign]
+    path = host.write_peers(peers_file([host]))
+    await _refused(host, "--static", path, *option, complaint=f"no peer.*{option[1]}.*{option[0]}")
 
 
 @pytest.mark.parametrize("capture", ["tap", "packet"])
@@ -155,34 +164,34 @@ async def test_port_in_use(host: Host, address: str) -> None:
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [
-        pytest.param(None, "--static.*no such file", id="missing"),
-        pytest.param("[[peer]\n", r"--static.*:1: ", id="no-toml"),
-        pytest.param('[[peer]]\nname = "h1"\naddress = "10.99.0.1"\n', r":2: .*h1", id="bad-name"),
+        pytest.param(None, "--static.*No such file", id="missing"),
+        pytest.param("[[peer]\n", r"--static.*not valid TOML.*line 1", id="no-toml"),
         pytest.param(
-            '[[peer]]\nname = "ce:01:00:00:00:01"\naddress = "host"\n', r":3: .*IPv4", id="address"
+            '[[peer]]\nname = "h1"\naddress = "10.99.0.1"\n', r"peer]] 1: .*h1", id="bad-name"
+        ),
+        pytest.param(
+            '[[peer]]\nname = "ce:01:00:00:00:01"\naddress = "host"\n',
+            r"1: .*IP address",
+            id="address",
         ),
         pytest.param(
             '[[peer]]\nname = "ce:01:00:00:00:01"\naddress = "10.99.0.1"\ncolour = "red"\n',
-            r":4: .*colour",
+            r"colour.*peer",
             id="unknown-key",
         ),
     ],
 )
 async def test_peers_file(host: Host, text: str | None, complaint: str) -> None:
+    path = host.write_peers(text or "")
     if text is None:
         (host.run_path / "peers.toml").unlink()
-    else:
-        host.write_peers(text)
-    await _refused(host, complaint=complaint)
+    await _refused(host, "--static", path, complaint=complaint)
 
 
 async def test_unreadable_peers_file(host: Host) -> None:
+    path = host.write_peers("")
     (host.run_path / "peers.toml").chmod(0)
-    await _refused(
-        host,
-        complaint="--static.*(not readable|cannot be read)",
-        before=_BLIND,
-    )
+    await _refused(host, "--static", path, complaint="--static.*not readable", before=_BLIND)
 
 
 @pytest.mark.daily
@@ -192,9 +201,11 @@ async def test_second_router_on_one_host() -> None:
         await lab.start_weft()
         host = lab.hosts[0]
         one, other = lab.containers
+        host.ip(f'link set {one.port} alias "{one.port} eth0"')  # as a node labels its ports
         before = await picture(host)
         directory = PurePath(host.control_socket).parent / "second"
         elsewhere = ("--control-socket", str(directory / "router.sock"), "--http-addr", "")
+        elsewhere += ("--db-prefix", str(directory / "weft-"))
         async with Pinging(one, other) as ping:
             for options, complaint in (
                 ((), r"already running \(pid \d+\); stop it with weft stop"),
@@ -242,6 +253,6 @@ async def test_a_clean_stop_leaves_no_socket(host: Host) -> None:
         stack.callback(host.weft.close)
         assert await host.weft.stop() == 0
     # The lock's file stays, unlocked: removing it would let two launches hold two files.
-    left = sorted(path.name for path in host.run_path.iterdir())
-    assert left == ["launch.lock", "notify.sock", "peers.toml", "weft-unencrypted"]
+    left = sorted(path.name for path in host.run_path.iterdir() if not path.is_dir())
+    assert left == ["launch.lock", "notify.sock", "weft-data.db"]
     host.weft = None

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.netns.mesh.test_peers_file import peers_file
 from tests.netns.node.test_changes import (
     hosts_of_their_own,
     is_connected,
@@ -20,7 +21,7 @@ from tests.netns.node.test_changes import (
     until_reachable,
     weft,
 )
-from tests.netns.support import PASSWORD, Pinging, netns
+from tests.netns.support import PASSWORD, Pinging, attachment, netns
 from tests.releases import PREVIOUS, built
 from tests.waiting import until
 from weftnet.base.version import VERSION
@@ -53,9 +54,9 @@ async def test_a_new_node_admits_only_invited_hosts() -> None:
         await weft(first, "launch -d")  # its state does not make it an open node
         assert (await report(first))["Members"]["Locked"]
 
-        static = f"--static {other.peers_path} --nickname {other.name}"
-        for words in (first.address, "--adopt", static):
-            line = (await weft(other, f"launch -d {words}", 1)).stderr.splitlines()[-1]
+        static = f"--static {other.write_peers(peers_file(lab.hosts))} --nickname {other.name}"
+        for words, code in {first.address: 1, "--adopt": 1, static: 78}.items():
+            line = (await weft(other, f"launch -d {words}", code)).stderr.splitlines()[-1]
             assert all(each in line for each in CHOICES), words
         await weft(other, f"launch -d --no-password {first.address}")
         await until(lambda: is_refused(other), "the refusal of the stranger")
@@ -176,7 +177,7 @@ def connect(lab: Lab) -> tuple[socket.socket, socket.socket]:
     [
         "open",
         "keys",
-        *(pytest.param(each, marks=pytest.mark.daily) for each in ("password", "static")),
+        pytest.param("password", marks=pytest.mark.daily),
     ],
 )
 async def test_a_network_of_0_6_0_is_upgraded_and_rolled_back_host_by_host(kind: str) -> None:
@@ -188,7 +189,6 @@ async def test_a_network_of_0_6_0_is_upgraded_and_rolled_back_host_by_host(kind:
                 "open": first.address,
                 "keys": "",
                 "password": f"--password-file {host.write_password(PASSWORD)} {first.address}",
-                "static": f"--static {host.peers_path}",
             }[kind]
             if kind == "keys" and host is not first:
                 how = f"--join {await token(first)}"
@@ -218,3 +218,64 @@ async def test_a_network_of_0_6_0_is_upgraded_and_rolled_back_host_by_host(kind:
             await until_reachable(lab)
             assert (await report(first))["Router"]["Encryption"] == (kind in ("keys", "password"))
             await change_release(previous, "0.6.0")
+
+
+async def is_kept_out(stranger: Host, node: Host) -> bool:
+    """Return whether ``node`` has refused a connection of ``stranger`` before any handshake."""
+    assert stranger.name not in (await weft(node, "status peers")).stdout
+    return "failed" in (await weft(stranger, "status connections")).stdout
+
+
+@pytest.mark.daily
+async def test_a_static_network_of_0_6_0_is_upgraded_and_rolled_back() -> None:
+    """The commands stay the same. Hosts of different releases do not reach each other."""
+    async with hosts_of_their_own(3) as lab:
+        *listed, stranger = lab.hosts
+        first = listed[0]
+        stranger.containers.clear()
+        released, text = await built(PREVIOUS), "mtu = 1410\n" + peers_file(listed)
+        for host in listed:
+            host.code = released
+            await weft(host, f"launch -d --nickname {host.name} --static {host.write_peers(text)}")
+            host.attach()
+        await until_reachable(lab)
+        before = [attachment(each) for each in lab.containers]
+        near, far = connect(lab)
+        with closing(near), closing(far):
+            far.settimeout(60)
+            for code in (None, released, None):
+                for host in listed:
+                    host.code = code
+                    assert (await outcome(host, "launch -d"))["Node"] == "restarted"
+                await until_reachable(lab)
+                near.sendall(b"x")
+                assert far.recv(1) == b"x"
+                protocol = (await report(first))["Router"]["Protocol"]
+                assert protocol == ("static" if code else "weave")
+        assert [attachment(each) for each in lab.containers] == before
+        await weft(first, "stop")
+        await weft(first, "launch -d")
+        await until_reachable(lab)
+
+        await weft(stranger, f"launch -d --nickname {stranger.name} --no-password {first.address}")
+        await until(lambda: is_kept_out(stranger, first), "the refusal of the stranger")
+        await weft(first, "set --unset static")
+        assert (await report(first))["Members"]["Locked"], "without its file it is not open either"
+
+
+@pytest.mark.daily
+async def test_a_static_node_of_0_6_0_starts_after_a_reboot() -> None:
+    """That release leaves only its stored options. The host has a route to the default range."""
+    async with hosts_of_their_own(2) as lab:
+        for host in lab.hosts:
+            host.ip("route add 10.32.0.0/16 dev eth0")
+            host.code = await built(PREVIOUS)
+            path = host.write_peers(peers_file(lab.hosts))
+            await weft(host, launch := f"launch -d --nickname {host.name} --static {path}")
+            await weft(host, "stop")
+            host.ip("link delete vethwe-bridge", "link delete weave")
+            host.code = None
+            await weft(host, launch if host.index == 1 else "launch -d")
+            host.attach()
+        await until_reachable(lab)
+        assert not (await report(lab.hosts[0])).get("IPAM")

@@ -8,7 +8,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from tests.netns.support import netns
+from tests.netns.mesh.test_peers_file import start_listed
+from tests.netns.support import PASSWORD, netns
 from tests.waiting import until
 from weftnet.lab.host import weft_argv, weft_environment
 from weftnet.lab.lab import Lab
@@ -205,7 +206,7 @@ async def test_a_node_with_a_peers_file():
     async with Lab(2) as lab:
         for host in lab.hosts:
             host.sysctl({"net/ipv4/ip_forward": 1})
-        await lab.start_weft()
+        await start_listed(lab, password=PASSWORD)
         await until_says(lab.hosts[0])
         (peers,) = (each for each in await doctor(lab.hosts[0]) if each["Name"] == "peers")
         assert "reach 1 of 1" in peers["Detail"]

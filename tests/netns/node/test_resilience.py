@@ -46,6 +46,7 @@ async def shared_lab(anyio_backend: object) -> AsyncIterator[Lab]:
     """Start two nodes for the tests whose damage the router repairs without a restart."""
     async with Lab(2) as built:
         await built.start_weft()
+        await built.converged()
         yield built
 
 
@@ -54,6 +55,7 @@ async def lab() -> AsyncIterator[Lab]:
     """Start routers on two hosts."""
     async with Lab(2) as built:
         await built.start_weft()
+        await built.converged()
         yield built
 
 
@@ -111,7 +113,7 @@ async def test_a_router_without_control_forwards_on(lab: Lab) -> None:
 def _alone(host: Host, role: Literal["control", "router"]) -> Process:
     argv = [*weft_argv(), role, "--control-socket", host.control_socket]
     if role == "control":
-        argv += ["--static", host.peers_path, "--nickname", host.name]
+        argv += ["--host", host.address, "--nickname", host.name]
         argv += ["--http-addr", host.http_socket, "--db-prefix", host.state_prefix]
     else:
         argv += ["--host", host.address]
@@ -288,6 +290,7 @@ async def test_an_idle_bridge_is_left_alone(lab: Lab) -> None:
 async def test_the_pipeline_forwards_while_no_worker_can_be_started() -> None:
     async with Lab(2) as lab:
         await lab.start_weft("--no-fastdp")
+        await lab.converged()
         host, routers = lab.hosts[0], lab.hosts[0].pids("router")
         group = cgroups.ROOT if cgroups.is_v2() else cgroups.ROOT / "pids"
         for part in Path(host.control_group).parts:

@@ -57,7 +57,7 @@ def own_connections(view: NodeView) -> list[ConnectionRecord]:
             each = replace(each, key_age_s=max(ages, default=None))
         elif (wanted := requested.get(name)) is not None:
             probed = view.path_mtus.get(wanted.peer)
-            each = replace(each, cipher=wanted.cipher, mtu=(probed or wanted).mtu)
+            each = replace(each, cipher=wanted.cipher, mtu=probed and probed.mtu)
             each = replace(each, path_mtu=(probed and probed.pmtu_bytes) or None)
         encryption = "encrypted   " if each.encrypted else "unencrypted " if each.trusted else ""
         attrs = {"encrypted": True} if each.encrypted else {}

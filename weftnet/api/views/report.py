@@ -219,9 +219,9 @@ def _ipam(known: IpamStatus, plan: AddressPlan) -> dict[str, Any]:
 
 def _identity(view: NodeView) -> dict[str, Any]:
     member = view.membership
-    lowest, highest = member.protocol or (None, None)
+    lowest, highest = member.protocol
     return {
-        "Protocol": "static" if member.protocol is None else "weave",
+        "Protocol": "weave",
         "ProtocolMinVersion": lowest,
         "ProtocolMaxVersion": highest,
         "Encryption": member.encryption,

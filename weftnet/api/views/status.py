@@ -43,10 +43,8 @@ def summary(view: NodeView) -> str:
     The command adds the blank lines around the text.
     """
     member = view.membership
-    protocol = "none (static peers)"
-    if member.protocol is not None:
-        lowest, highest = member.protocol
-        protocol = f"weave {highest}" if lowest == highest else f"weave {lowest}..{highest}"
+    lowest, highest = member.protocol
+    protocol = f"weave {highest}" if lowest == highest else f"weave {lowest}..{highest}"
     states = count_states(each.state for each in member.connections)
     name = f"{view.snapshot.name.hex(':')}({printable(view.snapshot.nick)})"
     cache = flow_cache.record(view.report)
@@ -94,7 +92,7 @@ def _paths_summary(view: NodeView) -> str:
     """Return the line "Paths" if frames to some peer use a direct path or a relay; else ""."""
     counts = count_routes(view)
     others = counts[RouteKind.DIRECT] + counts[RouteKind.RELAYED] + counts[RouteKind.IDLE]
-    if view.membership.protocol is None or not others:
+    if not others:
         return ""
     text = ", ".join(f"{count} {route}" for route, count in counts.items() if count)
     return _line("Paths", f"{text} (thin mesh)" if view.membership.is_thin else text)
@@ -130,8 +128,6 @@ def _enabled(yes: bool) -> str:
 
 def _peer_connections(view: NodeView) -> str:
     states = peer_states(view)
-    if view.membership.protocol is None and states:
-        return f" (with {len(states)} static connections)"
     return f" (with {count_states(states)} connections)" if states else ""
 
 
@@ -147,7 +143,7 @@ def connections(view: NodeView) -> str:
     There is a line for each connection, then for each target without a connection, and then for
     each peer that is not a neighbour.
     """
-    paths_to_peers = peer_paths(view) if view.membership.protocol is not None else []
+    paths_to_peers = peer_paths(view)
     relays = {each.name: _via(each) for each in paths_to_peers if each.is_neighbour}
     lines = (_connection(each, relays.get(each.name or "", [])) for each in own_connections(view))
     return "".join((*lines, *(_path(each) for each in paths_to_peers if not each.is_neighbour)))

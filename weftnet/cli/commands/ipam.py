@@ -174,6 +174,6 @@ def ipam_error(what: str, err: WeftError) -> WeftError:
     """
     if getattr(err, "exit_code", 1) == client.EXIT_NOT_FOUND:
         return ConfigError(
-            f"{what}: this node does not allocate addresses (--static, or --ipalloc-range is empty)"
+            f"{what}: this node does not allocate addresses (it has no --ipalloc-range)"
         )
     return ConfigError(f"{what}: {err}")

@@ -20,7 +20,7 @@ from weftnet.cli.commands.about import print_version
 from weftnet.cli.hints import refuse_stray_tokens, refuse_tokens
 from weftnet.cli.launch import running
 from weftnet.cli.launch.arguments import explicit, typed_in
-from weftnet.cli.launch.control import check_static, refusing_mistakes, with_shared
+from weftnet.cli.launch.control import refusing_mistakes, with_shared
 from weftnet.cli.launch.host_checks import check_kernel, check_mtu, check_take_over
 from weftnet.cli.launch.stored import TURNED_OFF, Launch, Stored
 from weftnet.cli.legacy import strip_legacy
@@ -30,6 +30,7 @@ from weftnet.cli.terminal import notify
 from weftnet.cli.tree import AS_SERVICE
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET
 from weftnet.options.node import ControlOptions, LaunchOptions
+from weftnet.options.settings import LAUNCHED_WITH
 
 if TYPE_CHECKING:
     from weftnet.members.tokens import Token
@@ -63,7 +64,7 @@ the port can join.
 More examples:
   weft launch --detach --password-file /etc/weft/password 192.0.2.10
   weft launch --detach --join-file token
-  weft launch --no-password --static /etc/weft/peers.toml
+  weft launch --password-file /etc/weft/password --static /etc/weft/peers.toml
   weft launch --resume --standby
 """
 
@@ -119,6 +120,10 @@ def launch(options: LaunchOptions, context: typer.Context) -> None:
     elif token is not None and not options.standby and running.is_running(options):
         joining.join_running(options, context, token)
     elif not has_stored or options.no_stored_options or _is_managed(options, context):
+        if options.static and not (token or options.password or LAUNCHED_WITH in os.environ):
+            from weftnet.control.password import refuse_peers
+
+            refuse_peers(options)
         _supervise(options, explicit(context), context, token)
     else:
         planned = Launch.of(context, options, Stored())
@@ -143,7 +148,6 @@ def _supervise(
     with refusing_mistakes():
         check_mtu(options)
         _take_password(options)
-        check_static(options)
     check_take_over(options)
     if not options.adopt:
         check_devices(options.capture, options.bridge)
@@ -181,7 +185,7 @@ def _with_stored(options: LaunchOptions, planned: Launch, *, has_token: bool) ->
         os.environ.update(planned.settings.to_environ())
     planned.check_state_stays(is_running=options.standby)
     found = replace(planned.options(), password=options.password or planned.options().password)
-    if options.peers and not (has_token or found.password):
+    if planned.adds_peers(options) and not (has_token or found.password):
         refuse_peers(found)
     return found
 

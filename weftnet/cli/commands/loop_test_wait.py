@@ -19,13 +19,10 @@ _MARGIN_S: Final = 1.0
 
 
 def is_tested_for_loops(bridge: str, http_addr: str) -> bool:
-    """Return whether a running node tests new ports of ``bridge`` for loops.
-
-    A node with a peers file (``--static``) does not run that test.
-    """
+    """Return whether a running node tests new ports of ``bridge`` for loops."""
     try:
         router = client.get(http_addr, "/status", client.JSON).json()["Router"]
-        return (router["Bridge"], router["Protocol"]) == (bridge, "weave")
+        return bool(router["Bridge"] == bridge)
     except WeftError, ValueError, KeyError, TypeError:
         return False
 

@@ -18,6 +18,7 @@ from weftnet.control.identity import (
     random_name,
     weave_name,
 )
+from weftnet.control.membership.peers_file import with_peers_file
 from weftnet.host.files import HostFiles
 from weftnet.migration.take_over import may_take_over
 from weftnet.migration.weave_file import WeaveStateFile, find, is_weave_state
@@ -34,6 +35,7 @@ def peer_name(options: ControlOptions) -> str:
     Raises:
         ConfigError: an option or a file is invalid.
     """
+    options = with_peers_file(options)
     given = None if options.name is None else parse_name(options.name)
     if not options.adopt:
         return _stored_name(options, given)
@@ -67,8 +69,9 @@ def _stored_name(
     options: ControlOptions, given: PeerName | None, adopted: HostFiles | None = None
 ) -> str:
     fresh = random_name if adopted is None else partial(weave_name, adopted)
+    is_listed = options.static is not None
     try:
         with StateStore.open(options.db_prefix) as store:
-            return str(assign_name(store, given, options.bridge, fresh))
+            return str(assign_name(store, given, options.bridge, fresh, is_listed=is_listed))
     except StateInUseError:  # the node is running, so ask it for its name
         return str(client.report(options.http_addr)[1]["Router"]["Name"])

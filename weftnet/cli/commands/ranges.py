@@ -10,6 +10,9 @@ node uses it with a warning, as Weave Net does. A new node also refuses an IPv6 
 a route, and any prefix on a host without IPv6. An IPv6-only network puts the IPv4 range on no
 interface, so its IPv4 range is not checked.
 
+A node with a peers file may already serve containers whose addresses the user has chosen. If the
+default range overlaps a route, such a node therefore starts without a range.
+
 Ref: docs/reference/host.md#overlap-check.
 """
 
@@ -44,7 +47,7 @@ log = logging.getLogger(__name__)
 class LastRun(NamedTuple):
     """What the state file says about the node's previous run."""
 
-    range: str = DEFAULT_RANGE
+    range: str | None = None
     bridge: str | None = None
     has_served: bool = False
 
@@ -56,6 +59,7 @@ def resolve_range(
     db_prefix: str = DEFAULT_PREFIX,
     *,
     in_pod: bool = False,
+    is_optional: bool = False,
     plan: AddressPlan = IPV4_ONLY,
 ) -> str:
     """Return the address range: ``given``, else that of the state file, else the default.
@@ -63,6 +67,9 @@ def resolve_range(
     The overlap check ignores the node's own routes (:mod:`weftnet.host.overlap`), and routes within
     the networks in ``allowed``. ``bridge`` is the node's own bridge, and ``db_prefix`` the prefix
     of its state file. The call blocks and must not run on an event loop.
+
+    If the default range overlaps a route and ``is_optional`` is true, the result is "", and the
+    node allocates no addresses.
 
     Raises:
         ConfigError: the node is new, and the default range or the IPv6 prefix overlaps a route, or
@@ -73,7 +80,8 @@ def resolve_range(
     accepted = parse_allowed(allowed)
     last = _read_last_run(db_prefix)
     # A pod uses the cluster's range, and ignores the range in a state file left on the host.
-    text = (DEFAULT_RANGE if in_pod else last.range) if given is None else given
+    stored = None if in_pod else last.range
+    text = (stored or DEFAULT_RANGE) if given is None else given
     try:
         network = IPv4Network(text)
     except ValueError:
@@ -90,6 +98,9 @@ def resolve_range(
         try:
             check_range(range_, routes, accepted)
         except OverlapError as err:
+            if is_optional and given is None and stored is None and plan.prefix is None:
+                log.warning("no addresses are allocated", extra=kv(reason=err))
+                return ""
             if given is None or Family.of(range_) is Family.IPV6:
                 _check_previous_bridge(range_, routes, bridge, last.bridge, in_pod)
                 if may_refuse:
@@ -113,7 +124,7 @@ def _read_last_run(db_prefix: str) -> LastRun:
     try:
         with StateStore.open(db_prefix) as state:
             owner = IpamStore(state).identity()
-            range_ = DEFAULT_RANGE if owner is None else owner.universe.as_cidr_text()
+            range_ = None if owner is None else owner.universe.as_cidr_text()
             return LastRun(range_, stored_bridge(state), state.has_served())
     except StateInUseError:
         # Do not fall back to the defaults. If the file became free a moment later, the node would

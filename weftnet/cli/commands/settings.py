@@ -106,7 +106,7 @@ def set_options(
         changes["peers"] = _peers(file, options.peers or (), remove_peer or ())
         launch = Launch(file, changes, keeps=True, no_password=options.no_password)
         _check_removals(launch, [field for field, each in changes.items() if not each])
-        if options.peers:
+        if launch.adds_peers(options):
             refuse_peers(launch.options())
         if runner is None:
             _check_encryption(launch)

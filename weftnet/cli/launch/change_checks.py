@@ -15,10 +15,10 @@ from typing import Final
 from weftnet.api.http_addr import TcpAddr, parse_group, parse_http_addrs
 from weftnet.base.errors import ConfigError, OptionError, StartRefusedError
 from weftnet.cli import client
-from weftnet.cli.launch.control import check_static, with_shared
+from weftnet.cli.launch.control import with_shared
 from weftnet.cli.launch.host_checks import check_mtu
 from weftnet.cli.launch.running import Node, Note
-from weftnet.control.membership.peers_file import identify, read_file
+from weftnet.control.membership.peers_file import with_peers_file
 from weftnet.control.option_checks import check_options
 from weftnet.control.password import find_password
 from weftnet.control.run_lock import STANDBY_NAME, RunLock
@@ -46,15 +46,13 @@ def check_change(
     options = with_shared(options, given)
     try:
         check_mtu(options)
-        check_static(options)
         check_options(options)
     except ConfigError as err:
         if file:
             raise StartRefusedError(f"{file}: {err}") from err
         raise
     find_password(options.password_file, os.environ)
-    if options.static is not None:
-        identify(read_file(options.static), str(options.static), options.name, options.nickname)
+    with_peers_file(options)
     if node is None or (note := node.note) is None:
         return
     if (pid := RunLock(options.control_socket, STANDBY_NAME).holder()) is not None:

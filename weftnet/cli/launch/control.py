@@ -1,7 +1,7 @@
 """Starts the control process, and imports only the code that its kind of node needs.
 
-The kinds are a mesh node, a node with a peers file, a node in a Kubernetes pod, and a member
-outside a cluster. The predecessor is the running node that a standby replaces.
+The kinds are a node on a host, a node in a Kubernetes pod, and a member outside a cluster. The
+predecessor is the running node that a standby replaces.
 """
 
 from __future__ import annotations
@@ -33,7 +33,6 @@ from weftnet.options.settings import LAUNCHED_WITH
 from weftnet.state.key_files import KeyFiles
 
 if TYPE_CHECKING:
-    from weftnet.contract.warnings import NodeWarning
     from weftnet.control.daemon import MakeControl
 
 #: Maximum time to wait for the predecessor's control to end. After that time the start fails, and
@@ -69,6 +68,7 @@ def _run_control(options: ControlOptions) -> None:
         from weftnet.cli.commands.ranges import resolve_range
         from weftnet.control.daemon import run
         from weftnet.control.kept_options import keep_options
+        from weftnet.control.membership.peers_file import with_peers_file
         from weftnet.control.option_checks import check_options
 
         kind = _import_kind(options)
@@ -78,7 +78,6 @@ def _run_control(options: ControlOptions) -> None:
     for line in variable_warnings(os.environ, in_pod=options.kubernetes):
         logger.warning("%s", line)
     with refusing_mistakes():
-        check_static(options)
         check_options(options)
     if not options.kubernetes:  # weft kube-init does this for a pod
         done, failed = neighbours.raise_limits()
@@ -96,23 +95,21 @@ def _run_control(options: ControlOptions) -> None:
             wait_for_activation(Preflight(options).wait_reason)
         else:
             if is_successor:
-                _check_standby(options)
+                _check_standby(with_peers_file(options))
             wait_for_activation()
         if is_successor:
             _await_predecessor(options)
-        not_applied: list[NodeWarning] = []
-        if options.static is None:
-            options, not_applied = keep_options(options)
-            given, allowed = options.ipalloc_range, options.allow_overlap or ()
-            resolved = resolve_range(
-                given,
-                options.bridge,
-                allowed,
-                options.db_prefix,
-                in_pod=options.kubernetes,
-                plan=parse_plan(options.ipalloc_range6, options.ip_families),
-            )
-            options = replace(options, ipalloc_range=resolved)
+        options, not_applied = keep_options(with_peers_file(options))
+        resolved = resolve_range(
+            options.ipalloc_range,
+            options.bridge,
+            options.allow_overlap or (),
+            options.db_prefix,
+            in_pod=options.kubernetes,
+            is_optional=options.static is not None,
+            plan=parse_plan(options.ipalloc_range6, options.ip_families),
+        )
+        options = replace(options, ipalloc_range=resolved)
         anyio.run(run, options, kind, not_applied, backend_options={"use_uvloop": True})
 
 
@@ -133,16 +130,12 @@ def refusing_mistakes() -> Iterator[None]:
 
 def with_shared[Options: ControlOptions](options: Options, given: Container[str]) -> Options:
     """Add the options that this host has taken from its inviter, unless they are ``given``."""
-    if options.kubernetes or options.static is not None:
+    if options.kubernetes:
         return options
     return shared.applied(options, given, shared.read(KeyFiles(options.db_prefix).shared))
 
 
 def _import_kind(options: ControlOptions) -> MakeControl:
-    if (peers_file := options.static) is not None:
-        from weftnet.control.static_control import StaticControl
-
-        return lambda given, _: StaticControl(given, peers_file)
     if options.kubernetes:
         from weftnet.kube_pod.control import KubeControl
 
@@ -193,19 +186,3 @@ def _await_predecessor(options: ControlOptions) -> None:
             if watchdog_interval_s():
                 Notifier().keep_alive()
             time.sleep(_POLL_S)
-
-
-def check_static(options: ControlOptions) -> None:
-    """Raise ConfigError for the options that a node with a peers file cannot have."""
-    if options.static is not None and options.peers:
-        raise ConfigError(
-            "--static: the peers file lists all peers; give no others on the command line"
-        )
-    if options.static is not None and options.members_kubeconfig is not None:
-        raise ConfigError(
-            "--static: a node with a peers file has no members; omit --members-kubeconfig"
-        )
-    if options.static is not None and options.kubernetes:
-        raise ConfigError(
-            "--static: Kubernetes nodes always use the mesh; omit --static or --kubernetes"
-        )

@@ -47,7 +47,7 @@ def detach(
     with converge.one_at_a_time(options.control_socket):
         launch = Launch.of(context, options, Stored() if has_stored else None)
         own = launch.options()
-        if token is None and options.peers:
+        if token is None and launch.adds_peers(options):
             refuse_peers(own)
         if runner := runners.find_running(own.control_socket, is_hosts_own=has_stored):
             outcome = converge.update(launch, runner)

@@ -22,6 +22,7 @@ from weftnet.cli.commands.peer_name import peer_name
 from weftnet.cli.terminal import notify
 from weftnet.contract.members import JoinResult
 from weftnet.control.membership.configured_peers import store_inviter
+from weftnet.control.membership.peers_file import with_peers_file
 from weftnet.control.membership.shared_options import store_shared
 from weftnet.control.password import find_password
 from weftnet.control.run_lock import RunLock
@@ -58,7 +59,7 @@ class FirstJoin:
 
     def run(self, peers: Sequence[str], insists: bool) -> JoinResult:
         """Join; see :func:`weftnet.cli.launch.joining.join_stopped`. Raises ConfigError."""
-        options, token, files = self._options, self._token, self._files
+        options, token, files = with_peers_file(self._options), self._token, self._files
         find_password(options.password_file, os.environ)  # fail early if the password is unusable
         with RunLock(options.control_socket):
             name = PeerName.parse(peer_name(options))

@@ -91,7 +91,6 @@ def take_token(options: LaunchOptions) -> tuple[LaunchOptions, Token | None]:
 
 def _check_kind(options: LaunchOptions, remedy: str) -> None:
     for other, is_set in (
-        ("--static", options.static),
         ("--kubernetes", options.kubernetes),
         ("--no-host-keys", options.no_host_keys),
         ("--members-kubeconfig", options.members_kubeconfig),

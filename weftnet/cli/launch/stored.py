@@ -281,6 +281,10 @@ class Launch:
         before, after = self._before, self._after
         return [name for name in before | after if before.get(name) != after.get(name)]
 
+    def adds_peers(self, typed: LaunchOptions) -> bool:
+        """Return whether the ``typed`` options have peers, or a peers file that is not stored."""
+        return bool(typed.peers or (typed.static and "static" not in self._before))
+
     def changes(self) -> list[Change]:
         """List what is removed from the file and added to it."""
         before, after = (Settings.of(command_line(w), {}) for w in (self._before, self._after))

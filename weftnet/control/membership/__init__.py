@@ -1,1 +1,1 @@
-"""Determines a node's peers, connections and routes, either from the mesh or from a peers file."""
+"""Determines a node's peers, connections and routes from the mesh."""

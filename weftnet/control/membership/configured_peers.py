@@ -96,10 +96,7 @@ class ConfiguredPeers:
         Raises:
             ConfigError: a given peer is invalid.
         """
-        peers = await self._given()
-        inviter, _ = await resolve_all(filter(None, [self._store.setting(INVITER)]), ConfigError)
-        taken = {each.text for each in peers}.union(*(each.ips for each in peers))
-        peers += (one for one in inviter if taken.isdisjoint((one.text, one.ip)))
+        peers = await self._wanted()
         if (former := self._former) is not None:
             # A state file may have only the neighbours' addresses, so use these as a fallback.
             known = self._store.neighbours().items()
@@ -107,6 +104,12 @@ class ConfiguredPeers:
         self._mesh.restore_met(self._met)
         self._retire(filter(self._is_former, peers))
         return [each for each in peers if each.text not in self._retired]
+
+    async def _wanted(self) -> list[ConfiguredPeer]:
+        peers = await self._given()
+        inviter, _ = await resolve_all(filter(None, [self._store.setting(INVITER)]), ConfigError)
+        taken = {each.text for each in peers}.union(*(each.ips for each in peers))
+        return [*peers, *(one for one in inviter if taken.isdisjoint((one.text, one.ip)))]
 
     async def _given(self) -> list[ConfiguredPeer]:
         given = list(dict.fromkeys(self._settings.peers or ()))
@@ -188,6 +191,10 @@ class ConfiguredPeers:
         self._mesh.add(self._mesh.configured())
         if text and not self._mesh.is_configured(host_of(peer)):
             await self.connect([text], replace=False)
+
+    def reload(self) -> None:
+        """Handle SIGHUP. Never fails."""
+        log.info("no peers file to reread; change the peers with weft connect and weft forget")
 
     def texts(self) -> list[str]:
         """List the peers as the user gave them, including former members, for a later resume."""

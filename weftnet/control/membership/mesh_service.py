@@ -42,6 +42,7 @@ from weftnet.contract.ipc import (
 )
 from weftnet.control.membership.configured_peers import ConfiguredPeers
 from weftnet.control.membership.data_plane import DataPlane
+from weftnet.control.membership.listed_peers import ListedPeers
 from weftnet.control.membership.mesh_options import mesh_options, parse_host
 from weftnet.control.membership.mesh_view import PeerViews, membership
 from weftnet.control.membership.mesh_warnings import MeshWarnings
@@ -128,7 +129,8 @@ class MeshService:
             host=parse_host(settings.host),
             handler=self._handle,
         )
-        self.configured = ConfiguredPeers(self.node, settings, store, self._emit_topology)
+        kind = ConfiguredPeers if settings.static is None else ListedPeers
+        self.configured = kind(self.node, settings, store, self._emit_topology)
         self.connect, self.forget = self.configured.connect, self.configured.forget
         self.own_addresses = OwnAddresses(self.node, settings.bridge)
         #: None with ``--host``, since connections then use that source address whatever the routes.

@@ -18,6 +18,7 @@ from weftnet.contract.warnings import NodeWarning
 from weftnet.control import identity
 from weftnet.control.membership.mesh_service import CIPHERS_VARIABLE, MeshService
 from weftnet.control.password import (
+    BY_ADDRESS,
     check_password,
     is_locked_by_default,
     nothing_chosen,
@@ -42,6 +43,8 @@ from weftnet.state.store import StateStore, state_path
 
 #: This setting repeats the records next to the state file, in case only that file is restored.
 _PROTECTED: Final = "protected"
+#: The values of that setting: strangers were kept out by keys or a password, or by a peers file.
+_BY_SECRET, _BY_ADDRESS = "", "address"
 
 
 class MemberSource(Protocol):
@@ -74,12 +77,17 @@ def open_mesh(
     """
     password = take_password(options.password_file, os.environ, options.old_password_file)
     check_password(options, password)
-    has_run, was_protected = _last_run(options.db_prefix)
-    is_locked = is_locked_by_default(options, password, has_run=has_run and not was_protected)
+    has_run, protection = _last_run(options.db_prefix)
+    # A node with a peers file may have run without leaving any state, and it admits no stranger.
+    # The command that first gives it the file demands a choice (see ``refuse_peers``).
+    is_listed = options.static is not None
+    was_unencrypted = protection != _BY_SECRET if is_listed else has_run and protection is None
+    is_locked = is_locked_by_default(options, password, has_run=was_unencrypted)
     # A node that has run keeps starting with peers, since it may have containers to serve.
     if is_locked and (options.adopt or options.no_host_keys or (options.peers and not has_run)):
         raise nothing_chosen()
-    password = password._replace(warnings=tuple(map(remedies.adapt, password.warnings)))
+    warnings = [BY_ADDRESS] if is_listed and not password.value else password.warnings
+    password = password._replace(warnings=tuple(map(remedies.adapt, warnings)))
     given = None if options.name is None else identity.parse_name(options.name)
     files = HostFiles.of(options.host_root, options.proc_path)
     fresh = partial(identity.weave_name, files) if options.adopt else identity.random_name
@@ -96,7 +104,7 @@ def open_mesh(
             has_pods=options.kubernetes,
         )
     store = resources.enter_context(open_state(options.db_prefix, adoption))
-    name = identity.assign_name(store, given, options.bridge, fresh)
+    name = identity.assign_name(store, given, options.bridge, fresh, is_listed=is_listed)
     chosen = os.environ.get(CIPHERS_VARIABLE, "")
     ciphers, esp = chosen or offer(), bool(chosen)
     if password.value and not (options.kubernetes or options.no_host_keys):
@@ -108,23 +116,25 @@ def open_mesh(
     mesh.is_locked_by_default = is_locked
     save_bridge(store, options.bridge)
     save_installation(store, in_container=options.kubernetes or bool(options.host_root))
-    store.set_or_defer(_PROTECTED, "" if keys or password.value else None)
-    if options.no_password or is_locked or (store.is_new and not options.kubernetes):
+    protection = _BY_SECRET if keys or password.value else _BY_ADDRESS if is_listed else None
+    store.set_or_defer(_PROTECTED, protection)
+    is_new = store.is_new and not options.kubernetes and protection != _BY_ADDRESS
+    if options.no_password or is_locked or is_new:
         LockRecord(options.db_prefix).save(not options.no_password)
     store.mark_used()
     return mesh, store
 
 
-def _last_run(db_prefix: str) -> tuple[bool, bool]:
-    """Return whether a node has run on the state file, and whether it was closed to strangers.
+def _last_run(db_prefix: str) -> tuple[bool, str | None]:
+    """Return whether a node has run on the state file, and how it kept strangers out, if it did.
 
     Raises ConfigError.
     """
     path = state_path(db_prefix)
     if not os.path.lexists(path) or is_weave_state(path):
-        return False, False
+        return False, None
     with StateStore.open(db_prefix) as store:
-        return not store.is_new, store.setting(_PROTECTED) is not None
+        return not store.is_new, store.setting(_PROTECTED)
 
 
 def open_members(

@@ -53,11 +53,6 @@ class Network:
         """The name of this node."""
         return PeerName(self.view.snapshot.name)
 
-    @property
-    def is_static(self) -> bool:
-        """True if the node has a peers file. It then does not know the releases of its peers."""
-        return self.view.membership.protocol is None
-
     @cached_property
     def routes(self) -> dict[PeerName, PeerPath]:
         """The route to each other peer of the topology, according to the routing tables."""
@@ -161,7 +156,7 @@ class Network:
         # Every Weftnet node does. It is known by its record, or by the echoes of a link, since a
         # link may exist before the peer's record arrives, and after it is gone.
         has_echoes = peer in self.links and self.links[peer].echoes
-        return peer in self.infos or has_echoes or self.is_static
+        return peer in self.infos or has_echoes
 
     def owner(self, address: Address) -> PeerName | None:
         """Return the peer that owns an address according to the IPAM ring, or None."""

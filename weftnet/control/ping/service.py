@@ -30,17 +30,17 @@ _POLL_S: Final = 0.25
 
 
 class PingService:
-    """Runs ping requests. A node with a peers file passes only ``observe``."""
+    """Runs ping requests."""
 
     def __init__(
         self,
         observe: Observe,
-        mesh: Mesh | None = None,
-        queries: PeerQueries | None = None,
-        attachments: Callable[[], Sequence[Attachment]] = tuple,
+        mesh: Mesh,
+        queries: PeerQueries,
+        attachments: Callable[[], Sequence[Attachment]],
     ) -> None:
         self._observe, self._mesh, self._attachments = observe, mesh, attachments
-        self._ask = None if queries is None else queries.ask
+        self._ask = queries.ask
 
     async def ping(self, request: PingRequest, emit: Emit) -> None:
         """Emit the probes as they end, and a result for each target."""
@@ -72,15 +72,13 @@ class PingService:
 
     def _lacks_record(self, network: Network, target: object) -> bool:
         """Return whether a target's gossiped record is missing; it would then seem to lack ping."""
-        legacy = set(self._mesh.legacy_peers() if self._mesh else ())
+        legacy = set(self._mesh.legacy_peers())
         unknown = network.routes.keys() - network.infos.keys() - legacy
         return any(target in (None, peer) and not network.answers(peer) for peer in unknown)
 
     async def look(self, macs_max: int = 0) -> Network:
         """Return the current state of the network, with at most ``macs_max`` MAC addresses."""
-        view = await self._observe(macs_max)
-        if (mesh := self._mesh) is None:
-            return Network(view)
+        view, mesh = await self._observe(macs_max), self._mesh
         infos = mesh.peer_infos()
         if (own := mesh.own_info()) is not None:
             infos[mesh.options.name] = own

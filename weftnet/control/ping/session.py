@@ -55,7 +55,7 @@ class Session:
     """The probes of one request, whose lines go to ``emit``.
 
     ``look`` returns the current state of the network; its argument limits the number of MAC
-    addresses listed. ``ask`` queries a peer over TCP, and is None on a node with a peers file.
+    addresses listed. ``ask`` queries a peer over TCP.
     """
 
     def __init__(
@@ -64,7 +64,7 @@ class Session:
         network: Network,
         look: Look,
         prober: Prober,
-        ask: Ask | None,
+        ask: Ask,
         emit: Emit,
     ) -> None:
         self._request, self._network, self._look = request, network, look
@@ -147,9 +147,6 @@ class Session:
             await self._repeat(result, partial(self._trace, peer))
             if result.received:
                 await self._examine(peer, result)
-            elif network.is_static and (found := await self._find_responder(peer)):
-                result.sent = 0
-                await self._ping_responder(peer, result, *found)
             else:
                 result.fail(await self._diagnose(peer))
             if (link := self._network.links.get(peer)) is not None:
@@ -276,8 +273,7 @@ class Session:
             status = f"a route via {', '.join(map(network.label, relays))}"
         elif (link := network.links.get(peer)) is not None:
             sealed = "unencrypted" if link.cipher == "none" else "encrypted"
-            acknowledged = "" if network.is_static else "acknowledged "
-            status = f"{link.overlay}, {sealed}, {acknowledged}MTU {link.mtu}"
+            status = f"{link.overlay}, {sealed}, acknowledged MTU {link.mtu}"
         else:
             return []
         return [f"path and MTU were not tested; status has {status}"]
@@ -354,13 +350,13 @@ class Session:
             return cause
         if peer not in network.routes:
             return causes.gone(network, before.label(peer), before.addresses[peer])
-        if self._ask is None or not network.answers(peer):
+        if not network.answers(peer):
             return self._diagnose_by_heartbeats(peer)
         if (state := await self._ask(peer)) is None:
             return causes.silent(network, peer, by_tcp_too=True)
         if not state.has_router:
             return causes.router_down(network, peer)
-        return causes.lossy(network, peer) or await self._diagnose_link(peer, self._ask, state)
+        return causes.lossy(network, peer) or await self._diagnose_link(peer, state)
 
     def _diagnose_by_heartbeats(self, peer: PeerName) -> Cause:
         network = self._network
@@ -369,7 +365,7 @@ class Session:
             return causes.silent(network, peer, by_tcp_too=False)
         return causes.udp_blocked(network, peer, arrive=False, come_back=link.heard_ago_s >= 0)
 
-    async def _diagnose_link(self, peer: PeerName, ask: Ask, first: PeerState) -> Cause:
+    async def _diagnose_link(self, peer: PeerName, first: PeerState) -> Cause:
         """Compare the counters of both ends before and after some pings."""
         network = await self._refresh()
         link = network.links.get(peer)
@@ -380,7 +376,10 @@ class Session:
             return causes.frames_lost(network, peer)
         if link is None or network.relays(peer):
             return causes.no_route(network, peer)
-        second, report = await ask(peer) or first, (await self._refresh(fresh_s=0)).view.report
+        second, report = (
+            await self._ask(peer) or first,
+            (await self._refresh(fresh_s=0)).view.report,
+        )
         come_back = datagrams_from(report, peer) > datagrams_from(network.view.report, peer)
         arrive = second.datagrams > first.datagrams
         return causes.udp_blocked(network, peer, arrive=arrive, come_back=come_back)

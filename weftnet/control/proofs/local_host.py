@@ -35,7 +35,7 @@ _NAMED_MAX: Final = 3
 
 
 class Parts(NamedTuple):
-    """The parts of a node in a mesh that the checks need. A node with a peers file has none.
+    """The parts of a node that the checks need.
 
     ``running`` lists the containers. ``has_policy`` is true if network policy may apply to them.
     """

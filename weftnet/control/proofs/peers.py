@@ -59,7 +59,7 @@ class Outcome(enum.Enum):
 
 
 async def probe_peers(
-    network: Network, prober: Prober, ask: Ask | None, mtu: int
+    network: Network, prober: Prober, ask: Ask, mtu: int
 ) -> dict[PeerName, Outcome]:
     """Probe the peers of the topology concurrently. If there are too many, prefer neighbours."""
     peers = random.sample(list(network.routes), len(network.routes))

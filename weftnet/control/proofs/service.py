@@ -45,7 +45,7 @@ _SHORTAGES: Final[dict[int | None, str]] = {
 Look = Callable[[], Awaitable[Network]]
 
 
-async def prove(look: Look, parts: Parts | None) -> list[dict[str, str]]:
+async def prove(look: Look, parts: Parts) -> list[dict[str, str]]:
     """Run all proofs, and return their checks as JSON records, in a fixed order."""
     return [check.record() for check in await _Run(look, parts).run()]
 
@@ -56,7 +56,7 @@ class _Run:
     The proofs of containers and of NAT leave out the hosts for which the proof of peers has failed.
     """
 
-    def __init__(self, look: Look, parts: Parts | None) -> None:
+    def __init__(self, look: Look, parts: Parts) -> None:
         self._look, self._parts = look, parts
         self._deadline = anyio.current_time() + DEADLINE_S
         self._results: dict[str, list[Check]] = {_ROUTER: []}
@@ -70,21 +70,19 @@ class _Run:
                 self._results[name] = []
                 tasks.start_soon(self._limited, name, proof)
 
-            if (parts := self._parts) is not None:
-                start(_STATE, partial(_write_state, parts.store))
+            start(_STATE, partial(_write_state, self._parts.store))
             network = await self._look()
             view = network.view
             self._results[_ROUTER] = [_router(view)]
             # Without a router the other proofs would fail too, and would report the same fault.
             if view.ready is not None and view.report is not None:
                 start(peers.NAME, partial(self._peers, network))
-                if parts is not None:
-                    local = LocalHost(parts, view.ready.bridge, view.ready.mtu)
-                    start(containers.NAME, partial(self._containers, network, local))
-                    start(_AUDIT, partial(_audit, parts))
-                    start(ROUTE, partial(_in_thread, local.prove_routes))
-                    start(names.NAME, partial(_in_thread, partial(local.prove_names, view)))
-                    start(outbound.NAME, partial(self._outbound, network, local))
+                local = LocalHost(self._parts, view.ready.bridge, view.ready.mtu)
+                start(containers.NAME, partial(self._containers, network, local))
+                start(_AUDIT, partial(_audit, self._parts))
+                start(ROUTE, partial(_in_thread, local.prove_routes))
+                start(names.NAME, partial(_in_thread, partial(local.prove_names, view)))
+                start(outbound.NAME, partial(self._outbound, network, local))
         if any(each.state != OK for each in self._results.get(containers.NAME, ())):
             # The audit's problems would repeat why a container does not respond.
             self._results[_AUDIT] = [each for each in self._results[_AUDIT] if each.state != WARN]
@@ -104,7 +102,7 @@ class _Run:
         self._results[name] = result
 
     async def _peers(self, network: Network) -> list[Check]:
-        ready, ask = network.view.ready, None if self._parts is None else self._parts.ask
+        ready, ask = network.view.ready, self._parts.ask
         assert ready is not None
         try:
             if network.routes:
