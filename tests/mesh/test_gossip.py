@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.golden import load
+from tests.mesh.graphs import Link, graph_of_all, graph_of_established
 from weftnet.base.errors import RemoteProtocolError
 from weftnet.base.names import PeerName
 from weftnet.mesh.connection.protocol import Envelope, Tag, decode_envelope, encode_envelope
@@ -23,7 +24,7 @@ from weftnet.mesh.gossip.topology_gossip import PART_RECORDS, TopologyData
 from weftnet.mesh.topology.local_peer import LocalPeer
 from weftnet.mesh.topology.peer import ConnectionRecord, Peer
 from weftnet.mesh.topology.peers import Peers
-from weftnet.mesh.topology.routes import Graph, Link, RouteTable, broadcast_routes, unicast_routes
+from weftnet.mesh.topology.routes import RouteTable, broadcast_routes, unicast_routes
 from weftnet.mesh.topology.topology import decode_update, encode_update
 
 VECTORS = load("fnv_and_unknown_channels")
@@ -287,10 +288,10 @@ def test_frame_routes_follow_any_changes(data: st.DataObject) -> None:
             for one in peers
             for record in one.connections.values()
         ]
-        graph = Graph.established([one.name for one in peers], links)
+        graph = graph_of_established([one.name for one in peers], links)
         assert kept.frame_routes() == unicast_routes(graph, names[0])
         assert kept.frame_broadcasts() == broadcast_routes(graph, names[0])
-        reported = Graph.all_connections([one.name for one in peers], links)
+        reported = graph_of_all([one.name for one in peers], links)
         for source, via in broadcast_routes(reported, names[0]).items():
             assert kept.gossip_broadcast(source) == via
 

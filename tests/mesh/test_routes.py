@@ -12,12 +12,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from tests.mesh.graphs import Link, graph_of_all, graph_of_established
 from weftnet.base.names import UNKNOWN_PEER, PeerName
 from weftnet.mesh.topology.peer import Peer
 from weftnet.mesh.topology.peers import Peers
 from weftnet.mesh.topology.routes import (
     Graph,
-    Link,
     RouteTable,
     broadcast_parents,
     broadcast_routes,
@@ -44,7 +44,7 @@ def _links(topology: dict[str, Any]) -> list[Link]:
 def test_vectors(topology: dict[str, Any]) -> None:
     links = _links(topology)
     peers = [PeerName.parse(view["ourself"]) for view in topology["views"]]
-    variants = {"": Graph.established(peers, links), "_all": Graph.all_connections(peers, links)}
+    variants = {"": graph_of_established(peers, links), "_all": graph_of_all(peers, links)}
     for view in topology["views"]:
         ourself = PeerName.parse(view["ourself"])
         for suffix, graph in variants.items():
@@ -95,7 +95,7 @@ def test_broadcast_routes_equal_a_search_from_each_source(seed: int, one_way: fl
                 links.append(Link(one, two))
                 if rng.random() >= one_way:
                     links.append(Link(two, one))
-            graph = Graph.all_connections(peers, links)
+            graph = graph_of_all(peers, links)
             for ourself in rng.sample(peers, min(count, 2)):
                 expected = {source: _search(graph, ourself, source) for source in peers}
                 assert broadcast_routes(graph, ourself) == expected
@@ -121,7 +121,7 @@ def test_each_broadcast_reaches_each_connected_peer_exactly_once(
     edges: set[tuple[int, int]],
 ) -> None:
     peers = [_name(number) for number in range(1, 10)]
-    graph = Graph.established(peers, _both_ways(edges))
+    graph = graph_of_established(peers, _both_ways(edges))
     routes = {peer: broadcast_routes(graph, peer) for peer in peers}
     parents = {peer: broadcast_parents(graph, peer) for peer in peers}
     for source in peers:
@@ -142,7 +142,7 @@ def test_each_broadcast_reaches_each_connected_peer_exactly_once(
 @given(_EDGES)
 def test_unicast_relay_ends_at_its_destination(edges: set[tuple[int, int]]) -> None:
     peers = [_name(number) for number in range(1, 10)]
-    graph = Graph.established(peers, _both_ways(edges))
+    graph = graph_of_established(peers, _both_ways(edges))
     routes = {peer: unicast_routes(graph, peer) for peer in peers}
     for start in peers:
         for destination in routes[start]:

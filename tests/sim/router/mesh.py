@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from tests.capture.fake_port import FakePort
+from tests.mesh.graphs import Link, graph_of_established
 from tests.native.batch_content import Message
 from tests.native.world import split_datagram
 from tests.router.fakes import Arrival, FakeSocket, apply, new_table
@@ -29,7 +30,6 @@ from weftnet.contract.ipc import (
 from weftnet.crypto.sealed import SealedBox
 from weftnet.mesh.topology.routes import (
     Graph,
-    Link,
     broadcast_parents,
     broadcast_routes,
     unicast_routes,
@@ -148,7 +148,7 @@ class InProcessRouterMesh:
         names = [PeerName(node.name) for node in self.nodes]
         links = [Link(names[a], names[b]) for a, b in self.edges]
         links += [Link(names[b], names[a]) for a, b in self.edges]
-        return Graph.established(names, links)
+        return graph_of_established(names, links)
 
     def snapshot(self, node: RouterWithFakePort, graph: Graph, seq: int = 1) -> Snapshot:
         """Return the snapshot that control would send to the node."""

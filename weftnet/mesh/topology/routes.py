@@ -3,7 +3,7 @@
 Every peer computes the same breadth-first tree from the same topology, so that each broadcast
 reaches each peer exactly once. This requires that all peers keep one rule: *within a level, peers
 are processed in ascending order of their names*. Frames use the connections that both ends report
-as established (:meth:`Graph.established`). Gossip uses all (:meth:`Graph.all_connections`).
+as established. Gossip uses all.
 
 A table is computed lazily, at its first use after :meth:`RouteTable.recalculate`. Its broadcast
 routes are computed at their own first use, for all sources at once. A table is kept if its graph
@@ -20,9 +20,8 @@ import math
 import operator
 import random
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable, Mapping
-from types import MappingProxyType
-from typing import Final, NamedTuple, Self
+from collections.abc import Collection, Mapping
+from typing import Final, Self
 
 import msgspec
 
@@ -41,37 +40,10 @@ Adjacency = Mapping[PeerName, frozenset[PeerName]]
 DEFERRAL_S: Final = 0.1
 
 
-class Link(NamedTuple):
-    """A connection to ``target`` as ``source`` reports it."""
-
-    source: PeerName
-    target: PeerName
-    established: bool = True
-
-
 class Graph(msgspec.Struct, frozen=True):
     """A graph of connections: ``neighbours[x]`` are the peers that the connections of x lead to."""
 
     neighbours: Adjacency
-
-    @classmethod
-    def all_connections(cls, peers: Iterable[PeerName], links: Iterable[Link]) -> Self:
-        """Build the graph of all connections, in the direction in which they are reported."""
-        table: dict[PeerName, set[PeerName]] = {peer: set() for peer in peers}
-        for link in links:
-            table.setdefault(link.source, set()).add(link.target)
-            table.setdefault(link.target, set())
-        frozen = {peer: frozenset(ends) for peer, ends in table.items()}
-        return cls(MappingProxyType(frozen))
-
-    @classmethod
-    def established(cls, peers: Iterable[PeerName], links: Iterable[Link]) -> Self:
-        """Build the graph of the connections that both ends report as established."""
-        reported = list(links)
-        up = {(link.source, link.target) for link in reported if link.established}
-        names = {*peers, *(link.source for link in reported), *(link.target for link in reported)}
-        both = [Link(*ends) for ends in up if (ends[1], ends[0]) in up]
-        return cls.all_connections(names, both)
 
     def of(self, peer: PeerName) -> frozenset[PeerName]:
         """Return the neighbours of ``peer``; an unknown peer has none."""
