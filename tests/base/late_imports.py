@@ -26,7 +26,7 @@ _FIRST = {
 }
 _LATER = {
     "ROUTER": ["uvloop"],
-    "CONTROL": ["uvloop", "weftnet.control.mesh_control", "weftnet.kube_pod.outside"],
+    "CONTROL": ["uvloop", "weftnet.control.control", "weftnet.kube_pod.outside"],
 }
 #: A running node calls nothing in these; commands do.
 _OF_COMMANDS = {"weftnet.cli.entry", "weftnet.containers.runtimes.cri.client"}

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
-from typing import NamedTuple
 
 import msgspec
 
@@ -90,21 +89,6 @@ class Remedies(msgspec.Struct, frozen=True):
     def set_mtu(self, mtu: int) -> str:
         """Return the advice on how to set the MTU to ``mtu``."""
         return f"add the option --mtu {mtu}"
-
-
-class SubsystemViews(NamedTuple):
-    """The fields of :class:`NodeView` that come from subsystems; None for an absent subsystem."""
-
-    plan: AddressPlan = IPV4_ONLY
-    members: MembersView | None = None
-    ipam: IpamView | None = None
-    networks: KnownNetworks | None = None
-    host: HostView | None = None
-    containers: AttachmentsView | None = None
-    docker: DriverView | None = None
-    names: NamesView | None = None
-    limits_floods: bool = False
-    policy: PolicyView | None = None
 
 
 class NodeView(msgspec.Struct, frozen=True):

@@ -110,7 +110,7 @@ async def _run(
                 if signum != signal.SIGHUP:
                     break
                 notifier.reloading()
-                control.reload()
+                control.mesh.configured.reload()
                 notifier.ready(_status(control))
             notifier.stopping()
             # Record now that the stop is intended, because a slow shutdown may end with SIGKILL.
@@ -128,7 +128,7 @@ async def _run(
 
 def _status(control: Control) -> str:
     router = "router ready" if control.link.core.ready else "waiting for the router"
-    return f"{control.summary()}, {router}"
+    return f"{control.mesh.summary()}, {router}"
 
 
 def _notify_router_state(notifier: Notifier, control: Control, ready: bool) -> None:

@@ -1,6 +1,6 @@
-"""Holds the subsystems of a node in a mesh, and presents them to the HTTP API.
+"""Holds the subsystems of a node, and presents them to the HTTP API.
 
-:mod:`weftnet.control.mesh_control` makes the subsystems and fills one :class:`Subsystems` record.
+:mod:`weftnet.control.control` makes the subsystems and fills one :class:`Subsystems` record.
 This module derives from that record the services that the API calls and the views that the status
 shows. The API's modules are imported inside the methods, since most starts need none of them.
 """
@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from weftnet.api.node_view import KnownNetworks, MembershipView, NodeView, Observe, SubsystemViews
+from weftnet.api.node_view import KnownNetworks, MembershipView, NodeView, Observe
 from weftnet.base.address_plan import AddressPlan
 from weftnet.containers.service import ContainerService
 from weftnet.contract.warnings import not_writable
@@ -73,8 +73,8 @@ class Subsystems:
 
     # --- status ----------------------------------------------------------------------------------
 
-    async def views(self) -> SubsystemViews:
-        """Return the state of all subsystems, taken at one moment."""
+    async def complete(self, view: NodeView) -> NodeView:
+        """Return ``view`` with the state of all subsystems, taken at one moment."""
         known = None
         if (networks := self.networks) is not None:
             await networks.until_stored()  # The status must not show what a crash would lose.
@@ -82,7 +82,8 @@ class Subsystems:
         host = self.host.view()
         sources = (networks, self.range_watch, self.docker)
         warnings = [warning for source in sources if source for warning in source.warnings()]
-        return SubsystemViews(
+        return replace(
+            view,
             plan=self.plan,
             members=None if self.members is None else self.members.view(),
             ipam=None if self.ipam is None else self.ipam.view(),

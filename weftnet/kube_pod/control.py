@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Final
 import anyio
 from msgspec.structs import replace
 
-from weftnet.api.node_view import MembershipView, Remedies, SubsystemViews
+from weftnet.api.node_view import MembershipView, NodeView, Remedies
 from weftnet.base.errors import CniError, ConfigError
 from weftnet.base.reconciler import keep_running
 from weftnet.base.sdnotify import Notifier
@@ -25,11 +25,9 @@ from weftnet.cni.plugin import Call
 from weftnet.cni.request import CniRequest
 from weftnet.cni.service import CniService
 from weftnet.contract.advice import if_gone
-from weftnet.contract.ipc import RouterReport
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.control.control import ControlPart
+from weftnet.control.control import Control, ControlPart
 from weftnet.control.membership.mesh_service import MeshService
-from weftnet.control.mesh_control import MeshControl
 from weftnet.control.password import GENERATOR
 from weftnet.ipam.service import Guard
 from weftnet.ipam.status import IpamStatus, WaitReason
@@ -121,8 +119,8 @@ class PodRemedies(Remedies, frozen=True):
         return f"set WEAVE_MTU to {mtu}"
 
 
-class KubeControl(MeshControl):
-    """A node in a mesh that also watches the cluster, and may enforce its network policies."""
+class KubeControl(Control):
+    """A node that also watches the cluster, and may enforce its network policies."""
 
     remedies = PodRemedies()
 
@@ -187,7 +185,7 @@ class KubeControl(MeshControl):
         return None
 
     def parts(self, api: ControlPart) -> list[ControlPart]:
-        """List the tasks that every node in a mesh has, followed by those for Kubernetes."""
+        """List the tasks that every node has, followed by those for Kubernetes."""
         cluster = [] if self._guard.is_suspicious else [ControlPart(self._kube.run)]
         if self._annotated is not None:
             cluster.append(ControlPart(self._annotated.run))
@@ -214,14 +212,14 @@ class KubeControl(MeshControl):
             )
         )
 
-    async def subsystem_views(self) -> SubsystemViews:
-        """Return the state of all subsystems, with that of network policy."""
-        views = await super().subsystem_views()
-        return views if self._policy is None else views._replace(policy=await self._policy.view())
+    async def observe(self, macs_max: int) -> NodeView:
+        """Gather the node's state, with that of network policy."""
+        view = await super().observe(macs_max)
+        return view if self._policy is None else replace(view, policy=await self._policy.view())
 
-    def membership(self, report: RouterReport | None) -> MembershipView:
+    def membership(self) -> MembershipView:
         """Return the state of the mesh, with the warnings about the cluster."""
-        membership = super().membership(report)
+        membership = super().membership()
         cluster = (*self._guard.warnings(), *self._kube.warnings(), *self._stored.warnings)
         membership = replace(membership, warnings=(*membership.warnings, *cluster))
         return membership if self._gate is None else self._gate.describe(membership)

@@ -7,9 +7,8 @@ from __future__ import annotations
 
 import contextlib
 
-from weftnet.control.control import ControlPart
+from weftnet.control.control import Control, ControlPart
 from weftnet.control.membership.mesh_service import MeshService
-from weftnet.control.mesh_control import MeshControl
 from weftnet.kube_api.api import Api
 from weftnet.kube_api.kubeconfig import read_kubeconfig
 from weftnet.kube_api.node_cache import NodeCache
@@ -18,8 +17,8 @@ from weftnet.options.node import ControlOptions
 from weftnet.state.store import StateStore
 
 
-class OutsideControl(MeshControl):
-    """A node in a mesh that reads its members from a cluster's API server."""
+class OutsideControl(Control):
+    """A node that reads its members from a cluster's API server."""
 
     def __init__(self, options: ControlOptions, resources: contextlib.ExitStack) -> None:
         assert options.members_kubeconfig is not None
@@ -35,5 +34,5 @@ class OutsideControl(MeshControl):
         return keys
 
     def parts(self, api: ControlPart) -> list[ControlPart]:
-        """List the parts of a node in a mesh, after the watch of the Nodes."""
+        """List the parts of every node, after the watch of the Nodes."""
         return [ControlPart(self._nodes.run), *super().parts(api)]

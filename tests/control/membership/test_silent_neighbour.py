@@ -5,8 +5,8 @@ from __future__ import annotations
 from tests.sim.mesh.net import SimulatedMesh, SimulatedMeshHost
 from weftnet.contract.ipc import OverlayMessage
 from weftnet.contract.overlays import ECHO, LinkState
+from weftnet.control.control import cni_problem
 from weftnet.control.membership.mesh_links import MeshLinks
-from weftnet.control.mesh_control import cni_problem
 from weftnet.mesh import events
 
 

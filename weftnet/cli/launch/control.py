@@ -144,9 +144,9 @@ def _import_kind(options: ControlOptions) -> MakeControl:
         from weftnet.kube_pod.outside import OutsideControl
 
         return OutsideControl
-    from weftnet.control.mesh_control import MeshControl
+    from weftnet.control.control import Control
 
-    return MeshControl
+    return Control
 
 
 def _check_standby(options: ControlOptions) -> None:

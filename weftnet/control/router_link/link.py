@@ -90,7 +90,7 @@ class LinkServer:
         self,
         snapshot: Snapshot,
         on_readiness: Callable[[bool], None],
-        on_event: Callable[[RouterJoined | OverlayEvent], None] | None = None,
+        on_event: Callable[[RouterJoined | OverlayEvent], None],
     ) -> None:
         self._core = LinkCore(snapshot)
         _note_nicknames(snapshot)
@@ -273,7 +273,7 @@ class LinkServer:
     def _notify(self, event: RouterJoined | OverlayEvent | Leaving) -> None:
         if isinstance(event, Leaving):
             self.router_leaving.emit()
-        elif self._on_event is not None:
+        else:
             self._on_event(event)
         if isinstance(event, RouterJoined):
             self.router_linked.emit(True)
