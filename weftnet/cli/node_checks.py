@@ -28,7 +28,6 @@ from weftnet.cli.launch.control import with_shared
 from weftnet.cli.launch.stored import Launch, Stored
 from weftnet.containers.inventory import host_ends
 from weftnet.contract.warnings import WarningCode
-from weftnet.control.membership.mesh_options import parse_host
 from weftnet.control.restarts import RestartLog
 from weftnet.control.run_lock import RunLock
 from weftnet.doctor.check import FAIL, OK, WARN, Check
@@ -37,7 +36,7 @@ from weftnet.linux.lock_holder import holder_of
 from weftnet.linux.open_files import REMEDY, is_exhausted
 from weftnet.linux.routes import is_local
 from weftnet.linux.rtnetlink import RouteSocket
-from weftnet.options.node import LaunchOptions
+from weftnet.options.node import LaunchOptions, parse_host
 from weftnet.state.store import state_path
 
 _NODE: Final = "node"

@@ -11,13 +11,13 @@ from dataclasses import replace
 from weftnet.api.http_addr import parse_http_addrs
 from weftnet.base.errors import ConfigError
 from weftnet.control import identity
-from weftnet.control.membership.mesh_options import check_names, parse_host, parse_subnets
+from weftnet.control.membership.mesh_options import check_names, parse_subnets
 from weftnet.host.firewall.third_party import Backend
 from weftnet.host.overlap import parse_allowed
 from weftnet.ipam.settings import parse_allocation
 from weftnet.mesh.dialer import parse_peer_text
 from weftnet.options.common import DEFAULT_RANGE
-from weftnet.options.node import ControlOptions
+from weftnet.options.node import ControlOptions, parse_host
 
 
 def check_options(options: ControlOptions) -> None:

@@ -14,7 +14,7 @@ Ref: docs/reference/commands.md#weft-launch.
 import socket
 from dataclasses import field
 from functools import partial
-from ipaddress import ip_address
+from ipaddress import IPv6Address, ip_address
 from pathlib import Path
 from typing import Any, Final
 
@@ -113,6 +113,25 @@ class NodeOptions:
     log_format: str = _service(
         "--log-format", "kv", "Log format: key=value lines or JSON.", choices=FORMATS
     )
+
+
+def parse_host(text: str) -> str:
+    """Parse ``--host``. Return the address in canonical form, or "" for all addresses.
+
+    Raises:
+        OptionError: the text is not an IP address that peers could reach.
+    """
+    try:
+        address = ip_address(text or "::")
+    except ValueError:
+        raise OptionError("--host", f'"{text}" is not an IP address') from None
+    if isinstance(address, IPv6Address):
+        if address.is_link_local or address.scope_id:
+            raise OptionError(
+                "--host", f"{text} is valid on one link only; give a routable address"
+            )
+        address = address.ipv4_mapped or address
+    return text and str(address)
 
 
 @group

@@ -29,7 +29,7 @@ from weftnet.cli.processes import control_argv, router_argv, with_named_addresse
 from weftnet.cli.terminal import notify
 from weftnet.cli.tree import AS_SERVICE
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET
-from weftnet.options.node import ControlOptions, LaunchOptions
+from weftnet.options.node import ControlOptions, LaunchOptions, parse_host
 from weftnet.options.settings import LAUNCHED_WITH
 
 if TYPE_CHECKING:
@@ -146,6 +146,7 @@ def _supervise(
     from weftnet.migration.conflicts import check_devices
 
     with refusing_mistakes():
+        parse_host(options.host)  # Otherwise both children would report the mistake.
         check_mtu(options)
         _take_password(options)
     check_take_over(options)

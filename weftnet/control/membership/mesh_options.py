@@ -75,18 +75,6 @@ def check_names(settings: MembershipOptions) -> None:
         )
 
 
-def parse_host(text: str) -> str:
-    """Parse ``--host``. Return the address in canonical form, or "" for all addresses.
-
-    Raises:
-        ConfigError: the text is not an IP address.
-    """
-    try:
-        return text and str(ipaddress.ip_address(text))
-    except ValueError:
-        raise ConfigError(f'--host: "{text}" is not an IPv4 or IPv6 address') from None
-
-
 def parse_subnets(text: str) -> tuple[Network, ...]:
     """Parse the CIDRs of ``--trusted-subnets``, separated by commas.
 

@@ -43,7 +43,7 @@ from weftnet.contract.ipc import (
 from weftnet.control.membership.configured_peers import ConfiguredPeers
 from weftnet.control.membership.data_plane import DataPlane
 from weftnet.control.membership.listed_peers import ListedPeers
-from weftnet.control.membership.mesh_options import mesh_options, parse_host
+from weftnet.control.membership.mesh_options import mesh_options
 from weftnet.control.membership.mesh_view import PeerViews, membership
 from weftnet.control.membership.mesh_warnings import MeshWarnings
 from weftnet.control.membership.own_addresses import OwnAddresses
@@ -57,7 +57,7 @@ from weftnet.mesh.dialer import ConfiguredPeer
 from weftnet.mesh.gossip.dns_relay import DnsRelay
 from weftnet.mesh.gossip.dns_wire import CHANNEL as NAMES
 from weftnet.mesh.node import MeshNode
-from weftnet.options.node import MembershipOptions
+from weftnet.options.node import MembershipOptions, parse_host
 from weftnet.state.store import StateStore
 
 #: Longest time that the start waits for the first connection attempts. It is enough to learn that
