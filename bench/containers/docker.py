@@ -43,7 +43,7 @@ async def run(rounds: int = ROUNDS) -> Figures:
         raise WeftError(f"docker: {', '.join(lacking)} not found; run tools/setup.sh bench")
     async with Lab(1, containers=0) as lab:
         (docker,) = await start_dockers(*lab.hosts)
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         figures = Figures()
         await _runs(figures, docker, rounds)
         await _restarts(figures, docker, rounds)

@@ -27,7 +27,7 @@ async def run(behind_nat: int = 4) -> Figures:
     async with Lab(1 + behind_nat) as lab:
         for host in lab.hosts[1:]:
             await put_behind_nat(lab, [host])
-        await lab.start_weft(mesh=True, connect_timeout_s=None)
+        await lab.start_weft(connect_timeout_s=None)
         times = [await _measure_pair(*pair) for pair in combinations(lab.hosts[1:], 2)]
     figures, text = Figures(), "first frame until the direct path works, through two NATs"
     figures.median("direct_path_ms", times, text, at_most(2000), "0 ms")

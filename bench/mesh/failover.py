@@ -61,7 +61,7 @@ def _freeze(_lab: Lab, host: Host) -> None:
 
 async def _fail_relay(fault: Callable[[Lab, Host], None]) -> float:
     async with Lab(_NODES) as lab:
-        await lab.start_weft(*THIN, mesh=True, connect_timeout_s=None)
+        await lab.start_weft(*THIN, connect_timeout_s=None)
         relay = await busiest_relay(lab, among=lab.hosts)
         others = [each for each in lab.containers if each.host is not relay]
         for each in others:
@@ -75,7 +75,7 @@ async def _fail_relay(fault: Callable[[Lab, Host], None]) -> float:
 
 async def _cut_udp() -> float:
     async with Lab(3) as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         await lab.converged(overlay="fastdp")
         ports = ", ".join(host.port for host in lab.hosts[1:])
         await lab.switch.run("nft", _CUT_UDP % (ports, ports))
@@ -99,7 +99,7 @@ async def _upgrade_relay(figures: Figures, rounds: int) -> None:
     """Measure the longest gap of each round, and count the lost and doubled datagrams of all."""
     gaps_ms, lost, doubled = [], 0, 0
     async with Lab(_NODES) as lab:
-        await lab.start_weft(*THIN, mesh=True, connect_timeout_s=None)
+        await lab.start_weft(*THIN, connect_timeout_s=None)
         for _ in range(rounds):
             relay = await busiest_relay(lab, among=lab.hosts)
             others = [each for each in lab.containers if each.host is not relay]

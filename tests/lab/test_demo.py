@@ -225,7 +225,7 @@ def test_ctrl_c_leaves_nothing(step: str) -> None:
 @pytest.mark.anyio
 async def test_names_come_from_the_node() -> None:
     async with Lab(1, containers=0) as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         (host,) = lab.hosts
         named, nameless = (lab.new_guest(host, name) for name in ("c1", "c2"))
         await named.attach()

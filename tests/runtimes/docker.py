@@ -4,7 +4,7 @@
 
     async with Lab(2, containers=0) as lab:
         first, second = await start_dockers(*lab.hosts)
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         await first("run", "-d", "--name", "web1", "box", "sleep", "999")
 
 The host gets its own /run, so its node finds /var/run/docker.sock, /run/docker/plugins and

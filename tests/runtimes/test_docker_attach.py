@@ -22,7 +22,7 @@ async def shared(anyio_backend: object) -> AsyncIterator[Docker]:
     """Start a host with a Docker and a node."""
     async with Lab(1, containers=0) as lab:
         (docker,) = await start_dockers(*lab.hosts)
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         yield docker
 
 

@@ -33,7 +33,7 @@ async def dockers(anyio_backend):
         first, second = lab.hosts
         await prepare_host(second)
         (early,) = await start_dockers(first)
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         (late,) = await start_dockers(second)
         for docker in (early, late):
             await until_network(docker)

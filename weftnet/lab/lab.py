@@ -237,7 +237,6 @@ class Lab:
         *options: str,
         mtu: int | Literal["auto"] = "auto",
         connect_timeout_s: float | None = _TIMEOUT_S,
-        mesh: bool = True,  # noqa: ARG002
         password: str | None = None,
         cipher: str | None = None,
         keys: bool = False,

@@ -24,7 +24,7 @@ RANGE = ("--ipalloc-range", "10.77.0.0/16", "--ipalloc-default-subnet", "10.77.1
 
 async def start(lab: Lab) -> None:
     options = ("--ipalloc-init", f"consensus={len(lab.hosts)}", *RANGE)
-    await lab.start_weft(*options, mesh=True, connect_timeout_s=None)
+    await lab.start_weft(*options, connect_timeout_s=None)
     for host in lab.hosts:
         await host.wait_established(len(lab.hosts) - 1, 30.0)
 

@@ -48,7 +48,7 @@ async def refused(host: Host, *words: str) -> str:
 async def test_fixed_and_allocated_addresses_survive_a_restart() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
-        await lab.start_weft(*RANGE, *seeds(lab.hosts), mesh=True, connect_timeout_s=None)
+        await lab.start_weft(*RANGE, *seeds(lab.hosts), connect_timeout_s=None)
         kinds: dict[str, list[Guest]] = {}
         for kind, words in (
             ("default", [(), ()]),
@@ -96,7 +96,7 @@ async def test_the_multicast_route_can_be_left_out() -> None:
 async def test_a_reused_address_is_reachable_at_once() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
-        await lab.start_weft(*seeds(lab.hosts), mesh=True, connect_timeout_s=None)
+        await lab.start_weft(*seeds(lab.hosts), connect_timeout_s=None)
         old, new = lab.new_guest(first, "old"), lab.new_guest(first, "new")
         near, far = lab.new_guest(first, "near"), lab.new_guest(second, "far")
         await old.attach("10.32.0.77/12")

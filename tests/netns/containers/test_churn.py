@@ -82,7 +82,7 @@ async def test_killed_at_any_time_nothing_is_left_over() -> None:
     print(f"WEFT_CHURN_SEED={SEED}")
     async with Lab(3, containers=0) as lab:
         options = (*RANGE, *seeds(lab.hosts))
-        await lab.start_weft(*options, mesh=True, connect_timeout_s=None)
+        await lab.start_weft(*options, connect_timeout_s=None)
         await until_one_ring(lab.hosts)
         rules = [await _rules(host) for host in lab.hosts]
         churn = Churn(lab, options, SEED)

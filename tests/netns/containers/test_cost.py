@@ -102,7 +102,7 @@ async def test_a_start_and_an_end_cost_the_same_on_a_full_host(
         return dict(zip(counters, map(min, zip(*rounds, strict=True)), strict=True))
 
     async with Lab(nodes=2, containers=0) as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         host = lab.hosts[0]
         await host.wait_established(1)
         (own,) = await host.expose()

@@ -115,7 +115,7 @@ async def test_a_fixed_address_on_both_sides_of_a_partition(words):
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         options = seeds(lab.hosts)
-        await lab.start_weft(*options, mesh=True)
+        await lab.start_weft(*options)
         *network, fixed = words
         address, clients = fixed.partition("/")[0], {}
         for host in lab.hosts:
@@ -144,7 +144,7 @@ async def test_a_mac_address_is_refused_while_its_holder_runs(tmp_path):
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         options = seeds(lab.hosts)
-        await lab.start_weft(*options, mesh=True)
+        await lab.start_weft(*options)
 
         async def cni(command: str, guest: Guest, name: str = "prod", mac: str = MAC):
             # The plugin runs outside of the lab, where the guest has another PID.
@@ -180,7 +180,7 @@ async def test_a_mac_address_is_refused_while_its_holder_runs(tmp_path):
 async def test_a_running_container_keeps_an_address_outside_the_range():
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
-        await lab.start_weft(*seeds(lab.hosts), mesh=True)
+        await lab.start_weft(*seeds(lab.hosts))
         await lab.converged()
         old, new, client = map(
             lab.new_guest, (second, first, second), ("old", "new", "client"), strict=False
@@ -203,7 +203,7 @@ async def test_release_0_6_takes_no_address_from_a_running_container():
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         first.code = await built(PREVIOUS)
-        await lab.start_weft(*seeds(lab.hosts), mesh=True)
+        await lab.start_weft(*seeds(lab.hosts))
         await lab.converged()
         ours, theirs, late = map(
             lab.new_guest, (second, first, second), ("ours", "theirs", "late"), strict=False

@@ -41,7 +41,7 @@ async def test_one_name_at_once_and_two_names_in_a_partition() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         options = ("--ipalloc-range6", "fd00:32::/56", *seeds(lab.hosts))
-        await lab.start_weft(*options, mesh=True)
+        await lab.start_weft(*options)
         await lab.converged()
         web, db = await attach_all(lab, "--network=shop")
         assert subnet_of(web) == subnet_of(db)

@@ -57,7 +57,7 @@ async def slow_uplink(by_tcp: bool) -> AsyncIterator[tuple[Lab, Datagrams]]:
         one, other = lab.hosts
         if by_tcp:
             await block_udp(one, "input", "output")
-        await lab.start_weft(mesh=True, password=PASSWORD, connect_timeout_s=None)
+        await lab.start_weft(password=PASSWORD, connect_timeout_s=None)
         await until_ping(one, other)
         fifo = ("root", "tbf", "rate", "20mbit", "burst", "32k", "limit", "800k")
         await one.run("tc", "qdisc", "add", "dev", one.uplink, *fifo)

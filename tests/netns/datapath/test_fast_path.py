@@ -53,7 +53,7 @@ async def overlays(host: Host) -> list[str]:
 async def lab() -> AsyncIterator[Lab]:
     """Connect two hosts whose kernels carry frames."""
     async with Lab(2) as built:
-        await built.start_weft(mesh=True)
+        await built.start_weft()
         await built.converged(overlay="fastdp")
         yield built
 
@@ -171,7 +171,7 @@ async def test_a_container_that_moves_is_found(lab: Lab) -> None:
 async def test_traffic_follows_a_container_that_moves_under_load(options: tuple[str]) -> None:
     """The new host receives the container's frames until the last moment, as it would in a loop."""
     async with Lab(3) as lab:
-        await lab.start_weft(*options, mesh=True)
+        await lab.start_weft(*options)
         await lab.converged(overlay="sleeve" if options else "fastdp")
         far, mover, near = lab.containers
         async with Pinging(near, mover), Pinging(far, mover) as ping:
@@ -192,7 +192,7 @@ async def test_it_waits_for_another_holder_of_its_port(kind: str) -> None:
         host = lab.hosts[0]
         host.ip(f"link add other type vxlan {kind} dstport {VXLAN_PORT}")
         host.ip("link set other up")
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         (peer,) = await host.connections()
         assert peer["Overlay"] == "sleeve"
         assert f"UDP port {VXLAN_PORT} is in use" in peer["NotFast"]
@@ -230,7 +230,7 @@ async def test_it_is_refused_without_the_right_to_load_programs() -> None:
 async def test_rules_of_the_host_apply_on_the_fast_path() -> None:
     """Port security at the sender, and another controller's policy at the receiver."""
     async with Lab(2) as lab:
-        await lab.start_weft("--expect-npc", "--port-security", mesh=True)
+        await lab.start_weft("--expect-npc", "--port-security")
         await lab.converged(overlay="fastdp")
         one, other = (lab.new_guest(host, f"pod{host.index}") for host in lab.hosts)
         for guest in (one, other):
@@ -253,7 +253,7 @@ async def test_rules_of_the_host_apply_on_the_fast_path() -> None:
 
 async def test_no_fastdp_leaves_nothing_of_it() -> None:
     async with Lab(2) as lab:
-        await lab.start_weft("--no-fastdp", mesh=True)
+        await lab.start_weft("--no-fastdp")
         (peer,) = await lab.hosts[0].connections()
         assert (peer["Overlay"], peer["NotFast"]) == ("sleeve", "--no-fastdp")
         assert not any(has_interface(lab.hosts[0], name) for name in DEVICES)
@@ -262,7 +262,7 @@ async def test_no_fastdp_leaves_nothing_of_it() -> None:
 @pytest.mark.daily
 async def test_the_sleeve_forwards_frames_through_a_vpn(stream_tool: Path) -> None:
     async with Lab(2) as lab, underlays.vpn(*lab.hosts):
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         one, other = lab.containers
         await send(stream_tool, TcpFlow(one, other, other.ipv4, bytes_=BULK_BYTES // 10))
         for host in lab.hosts:
@@ -277,7 +277,7 @@ async def test_a_route_that_moves_into_a_vpn_ends_the_fast_path() -> None:
     async with Lab(2) as lab:
         one, other = lab.hosts
         one.ip("tuntap add vpn0 mode tun", "link set vpn0 up")
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         await lab.converged(overlay="fastdp")
         # the sleeve and the connection keep their route, so that only the lookup shows the change
         one.ip(
@@ -373,7 +373,7 @@ async def test_bulk_where_the_uplink_takes_no_segments(lab: Lab, stream_tool: Pa
 async def test_a_peer_by_the_specification_exchanges_frames_with_us() -> None:
     """The peer builds its VXLAN datagrams without our code, by the specification."""
     async with Lab(2) as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         node = lab.new_node("spec")
         stray_host(lab.switch, node, "10.99.0.77")
         one, other = lab.containers

@@ -98,7 +98,7 @@ async def is_limiting(host: Host) -> bool:
 @pytest.fixture(scope="module")
 async def network(anyio_backend: object) -> AsyncIterator[FloodLab]:
     async with Lab(6, containers=0) as lab:
-        await lab.start_weft(*OPTIONS, mesh=True)
+        await lab.start_weft(*OPTIONS)
         await lab.converged()
         found = FloodLab(lab)
         found.pods = [await found.start_pod(host) for host in lab.hosts[:3]]
@@ -337,7 +337,7 @@ async def test_a_snooping_node_of_0_6_0_is_a_neighbour_and_is_upgraded_and_rolle
         staying.code = changing.code = await built(PREVIOUS)
         seeds = "--ipalloc-init=seed=" + ",".join(host.peer_name for host in lab.hosts)
         options = (*RANGE, seeds, "--flood-limit=2")
-        await lab.start_weft(*options, mesh=True)
+        await lab.start_weft(*options)
         await lab.converged()
         network = FloodLab(lab)
         await network.until_limited()
@@ -379,7 +379,7 @@ async def test_a_snooping_node_of_0_6_0_is_a_neighbour_and_is_upgraded_and_rolle
 async def test_three_hosts_limit_their_floods() -> None:
     async with Lab(3, containers=0) as lab:
         seeds = "--ipalloc-init=seed=" + ",".join(host.peer_name for host in lab.hosts)
-        await lab.start_weft(*RANGE, seeds, "--flood-limit=2", mesh=True)
+        await lab.start_weft(*RANGE, seeds, "--flood-limit=2")
         await lab.converged()
         network = FloodLab(lab)
         client, server = [await network.start_pod(host) for host in lab.hosts[:2]]

@@ -183,7 +183,7 @@ async def test_mixed_flows_at_once(stream_tool: Path, *, offloads: bool) -> None
 async def test_the_anyio_pipeline_alone(stream_tool: Path, password: str | None) -> None:
     """With ``--loops none`` neither the kernel nor a worker forwards a frame."""
     async with Lab(2) as lab:
-        await lab.start_weft("--loops", "none", mtu=9000, mesh=True, password=password)
+        await lab.start_weft("--loops", "none", mtu=9000, password=password)
         one, other = lab.containers
         _add_vlans(one, other)
         await other.offloads(on=False)

@@ -47,7 +47,7 @@ async def test_paths_that_leave_less_than_1280(stream_tool: Path) -> None:
     async with Lab(
         2, underlay="ipv6", switch_mtu=1300 - BRIDGE_SLACK, underlay_offloads=False
     ) as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         one, other = lab.containers
         assert one.mtu("eth0") == 1500 - OVERHEAD
         for host in lab.hosts:

@@ -86,7 +86,7 @@ async def test_multicast_of_every_size_reaches_a_narrower_host(
         lab.hosts[2].set_underlay_mtu(1400)
         if not fragments:
             await drop_fragments(lab)
-        await lab.start_weft(*(["--no-fastdp"] if overlay == "sleeve" else []), mesh=True)
+        await lab.start_weft(*(["--no-fastdp"] if overlay == "sleeve" else []))
         await lab.converged(overlay=overlay)
 
         async def narrowed() -> bool:
@@ -118,7 +118,7 @@ async def test_vlans_work_where_fragments_get_lost(stream_tool: Path) -> None:
     """Full packets of VLAN interfaces are 4 bytes too long, because their MTU ignores the tag."""
     async with Lab(2) as lab:
         await drop_fragments(lab)
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         # The kernel may forward the ping of start_weft() before the routers have their routes.
         # The packets below are too long for the kernel's path, so they need those routes.
         await lab.converged()
@@ -138,7 +138,7 @@ async def test_status_names_a_path_too_narrow_for_tcp() -> None:
     async with Lab(2) as lab:
         first, second = lab.hosts
         first.ip(f"route add {second.address}/32 dev eth0 mtu lock 100")
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
 
         async def named() -> bool:
             text = await first.weft_status("connections")

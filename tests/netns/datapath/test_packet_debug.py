@@ -21,7 +21,7 @@ pytestmark = netns()
 async def test_each_frame_is_logged_with_its_peer(loops: str, sealed: bool) -> None:
     async with Lab(2) as lab:
         password = "correct horse" if sealed else None
-        await lab.start_weft("--pkt-debug", "--loops", loops, mesh=True, password=password)
+        await lab.start_weft("--pkt-debug", "--loops", loops, password=password)
         one, other = lab.containers
         here, there = lab.hosts
         assert here.weft is not None

@@ -70,7 +70,7 @@ class NumberedFlow:
 @pytest.fixture
 async def flow() -> AsyncIterator[NumberedFlow]:
     async with Lab(2) as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         await lab.converged(overlay="fastdp")
         one, other = lab.containers
         assert (await one.ping(other)).ok

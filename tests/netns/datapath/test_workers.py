@@ -64,7 +64,7 @@ async def test_a_busy_router_reads_several_queues_and_leaves_the_port_as_it_was(
 ) -> None:
     old_code = await built(PREVIOUS)
     async with Lab(2) as lab:
-        await lab.start_weft(*EIGHT, mesh=True, password=PASSWORD)
+        await lab.start_weft(*EIGHT, password=PASSWORD)
         host, (one, other) = lab.hosts[0], lab.containers
         await host.wait_established(1)
         assert not has_interface(host, TAP_QUEUES)
@@ -100,7 +100,7 @@ async def test_a_busy_router_reads_several_queues_and_leaves_the_port_as_it_was(
 @pytest.mark.parametrize("options", [(), ("--no-fastdp",)], ids=["fast path", "none"])
 async def test_the_queues_give_way_to_the_operator_and_to_a_crash(options: tuple[str, ...]) -> None:
     async with Lab(2) as lab:
-        await lab.start_weft(*EIGHT, *options, mesh=True, password=PASSWORD)
+        await lab.start_weft(*EIGHT, *options, password=PASSWORD)
         host, (one, other) = lab.hosts[0], lab.containers
         await host.wait_established(1)
         open_queues(host, one, other)
@@ -125,7 +125,7 @@ async def test_the_queues_give_way_to_the_operator_and_to_a_crash(options: tuple
 
 async def test_the_backlog_for_a_slow_uplink_stays_in_the_flow_queues() -> None:
     async with Lab(2) as lab:
-        await lab.start_weft(mesh=True, password=PASSWORD)
+        await lab.start_weft(password=PASSWORD)
         host, (one, other) = lab.hosts[0], lab.containers
         await host.wait_established(1)
         fifo = ("root", "tbf", "rate", "50mbit", "burst", "100k", "limit", "20m")

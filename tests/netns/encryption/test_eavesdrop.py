@@ -96,7 +96,7 @@ async def test_nothing_inner_is_seen_outside(sealed_lab: Lab) -> None:
 async def test_without_encryption_everything_is_seen() -> None:
     """Without a password, the same search finds every secret."""
     async with Lab(2) as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         one, other = lab.containers
         with lab.hosts[0].capture() as capture:
             await transfer(one, other)

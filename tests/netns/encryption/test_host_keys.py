@@ -317,7 +317,7 @@ async def test_from_a_password_to_host_keys_under_traffic_and_back(monkeypatch):
 async def test_an_open_network_needs_a_token_for_each_host():
     async with Lab(3) as lab:
         admin, one, other = lab.hosts
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         async with Pinging(*lab.containers[:2]) as ping:
             await weft(admin, "invite")
             assert await roles(admin) == {"h1": "admin", "h2": "keyless", "h3": "keyless"}

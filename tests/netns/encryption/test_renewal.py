@@ -107,7 +107,7 @@ async def test_a_connection_with_weave_net_keeps_its_keys() -> None:
     async with Lab(3) as lab:
         hub, weave, other = lab.hosts
         weave.code = WEAVE_NET
-        await lab.start_weft(mesh=True, password=PASSWORD)
+        await lab.start_weft(password=PASSWORD)
         await until_counted(hub, "keys_renewed", 2)
         for host in (hub, other):
             assert (await weave.containers[0].ping(host.containers[0], count=1)).ok

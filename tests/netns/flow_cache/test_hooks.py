@@ -47,7 +47,7 @@ def _without_loss(*pair: Container) -> Iterator[None]:
 
 async def test_hooks_come_and_go_without_a_loss() -> None:
     async with Lab(1, containers=0) as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         (host,) = lab.hosts
         attached, by_hand = lab.new_guest(host, "attached"), new_container(lab, host, 9)
         await attached.attach()

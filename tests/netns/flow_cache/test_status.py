@@ -17,7 +17,7 @@ pytestmark = netns()
 @pytest.mark.smoke
 async def test_counters_reasons_and_reset() -> None:
     async with Lab(2) as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         host, (server, client) = lab.hosts[0], lab.containers
 
         async def cache() -> Any:

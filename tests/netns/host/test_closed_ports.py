@@ -366,7 +366,7 @@ async def examine_node(host: Host) -> list[Check]:
 async def test_two_hosts_with_closed_ports_connect_after_the_remedy() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         await first.wait_established(1)
         await second.wait_established(1)
         for host in lab.hosts:

@@ -29,7 +29,7 @@ async def test_all_containers_reach_each_other_soon_after_anything() -> None:
     print(f"WEFT_FAULTS_SEED={SEED}")
     async with Lab(3, containers=0) as lab:
         options = (*RANGE, *seeds(lab.hosts))
-        await lab.start_weft(*options, mesh=True, connect_timeout_s=None)
+        await lab.start_weft(*options, connect_timeout_s=None)
         await until_one_ring(lab.hosts)
         faults = HostFaults(lab, options, SEED)
         await faults.begin()

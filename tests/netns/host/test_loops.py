@@ -35,7 +35,7 @@ SLOW = "tbf rate 1mbit burst 4k limit 100k"
 async def lab() -> AsyncIterator[Lab]:
     """Connect two hosts by the mesh and, over their bridges ``lan``, by a wire."""
     async with Lab(2) as built:
-        await built.start_weft("--ipalloc-range", "", mesh=True)
+        await built.start_weft("--ipalloc-range", "")
         one, other = built.hosts
         one.ip(f"link add lan0 type veth peer name lan0 netns {other.namespace.net_path}")
         for host in built.hosts:

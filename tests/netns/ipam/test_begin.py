@@ -35,7 +35,7 @@ pytestmark = netns()
 async def test_three_nodes_by_consensus() -> None:
     async with Lab(3, containers=0) as lab:
         options = (*RANGE, "--ipalloc-init", "consensus=3")
-        await lab.start_weft(*options, mesh=True, connect_timeout_s=None)
+        await lab.start_weft(*options, connect_timeout_s=None)
         guests = await attach_all(lab)
         assert len({guest.ipv4 for guest in guests}) == 3
         owners = {peer for _, peer in await until_one_ring(lab.hosts)}
@@ -124,9 +124,7 @@ async def test_two_nodes_as_kubernetes_starts_them() -> None:
 @pytest.mark.daily
 async def test_expose_at_once_everywhere() -> None:
     async with Lab(4, containers=0) as lab:
-        await lab.start_weft(
-            *RANGE, "--ipalloc-init", "consensus=4", mesh=True, connect_timeout_s=None
-        )
+        await lab.start_weft(*RANGE, "--ipalloc-init", "consensus=4", connect_timeout_s=None)
         exposed: dict[Host, list[str]] = {}
 
         async def expose(host: Host) -> None:

@@ -47,7 +47,7 @@ async def test_a_node_killed_among_a_thousand_allocations() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         options = (*RANGE, *seeds(lab.hosts))
-        await lab.start_weft(*options, mesh=True, connect_timeout_s=None)
+        await lab.start_weft(*options, connect_timeout_s=None)
         idents = [f"c{number}" for number in range(1000)]
         promised = await _until_killed(first, idents, 300)
         assert 300 <= len(promised) < 1000
@@ -91,7 +91,7 @@ async def test_rmpeer_frees_a_dead_nodes_addresses_on_all_nodes() -> None:
     async with Lab(3, containers=0) as lab:
         first, second, third = lab.hosts
         options = ("--ipalloc-range", "10.32.0.0/24", *seeds(lab.hosts))
-        await lab.start_weft(*options, mesh=True, connect_timeout_s=None)
+        await lab.start_weft(*options, connect_timeout_s=None)
         await until_one_ring(lab.hosts)
         for host in lab.hosts:  # with seeds there is a ring before anybody has met
             await host.wait_established(2)
@@ -128,7 +128,7 @@ async def _without(host: Host, peer: str) -> bool:
 async def test_allocations_on_both_sides_of_a_partition() -> None:
     async with Lab(4, containers=0) as lab:
         options = ("--ipalloc-range", "10.32.0.0/24", *seeds(lab.hosts))
-        await lab.start_weft(*options, mesh=True, connect_timeout_s=None)
+        await lab.start_weft(*options, connect_timeout_s=None)
         await until_one_ring(lab.hosts)
         lab.split(lab.hosts[:2], lab.hosts[2:])
         # more than its own quarter for one on either side: the neighbour gives, or after healing
@@ -163,7 +163,7 @@ async def test_state_deleted_under_a_running_container() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         options = ("--ipalloc-range", "10.32.0.0/27", *seeds(lab.hosts))
-        await lab.start_weft(*options, mesh=True, connect_timeout_s=None)
+        await lab.start_weft(*options, connect_timeout_s=None)
         guests = await attach_all(lab)
         await until_one_ring(lab.hosts)
         await kill(first)
@@ -190,7 +190,7 @@ async def test_state_deleted_everywhere() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         options = ("--ipalloc-range", "10.32.0.0/27", "--ipalloc-init", "consensus=2")
-        await lab.start_weft(*options, mesh=True, connect_timeout_s=None)
+        await lab.start_weft(*options, connect_timeout_s=None)
         guests = await attach_all(lab)
         for host in lab.hosts:
             await kill(host)

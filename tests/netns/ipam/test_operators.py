@@ -25,7 +25,7 @@ pytestmark = netns(SECONDS + 300)
 @pytest.mark.daily
 async def test_no_address_twice_and_no_host_alone() -> None:
     async with Lab(4, containers=0) as lab:
-        await lab.start_weft(*RANGE, mesh=True, connect_timeout_s=None)
+        await lab.start_weft(*RANGE, connect_timeout_s=None)
         operators = Operators(lab, RANGE, SEED)
         await operators.begin()
         await until_one_ring(lab.hosts)

@@ -92,7 +92,7 @@ async def test_another_range_after_a_restart() -> None:
                 if host.weft is not None:
                     await host.stop_weft()
             options = ("--ipalloc-range", cidr, *seeds(lab.hosts))
-            await lab.start_weft(*options, mesh=True, connect_timeout_s=None)
+            await lab.start_weft(*options, connect_timeout_s=None)
 
         await restart("10.32.0.0/16")
         old = await attach_all(lab)

@@ -22,7 +22,7 @@ pytestmark = [*netns(), pytest.mark.alone]
 @pytest.mark.daily
 async def test_no_ipv4_packet_is_lost():
     async with Lab(2, containers=0) as lab:
-        await lab.start_weft("--ipalloc-init=consensus=2", mesh=True, connect_timeout_s=None)
+        await lab.start_weft("--ipalloc-init=consensus=2", connect_timeout_s=None)
         guests = [lab.new_guest(host, f"c{host.index}") for host in lab.hosts]
         for guest in guests:
             await guest.attach()

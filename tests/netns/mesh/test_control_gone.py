@@ -31,7 +31,7 @@ CHANGE_S = 1.5
 @pytest.mark.parametrize("password", [None, PASSWORD], ids=["plain", "encrypted"])
 async def test_control_killed(password: str | None) -> None:
     async with Lab(3) as lab:
-        await lab.start_weft(mesh=True, password=password)
+        await lab.start_weft(password=password)
         host, near, far = lab.hosts
         routers = [each.pids("router") for each in lab.hosts]
         here, there, _ = lab.containers
@@ -59,7 +59,7 @@ async def test_control_killed(password: str | None) -> None:
 @pytest.mark.daily
 async def test_bursts_fit_the_path_while_a_connection_is_replaced() -> None:
     async with Lab(2) as lab:
-        await lab.start_weft(mesh=True, password=PASSWORD)
+        await lab.start_weft(password=PASSWORD)
         await lab.converged()
         (host, neighbour), (here, there) = lab.hosts, lab.containers
         before = await counters(neighbour)

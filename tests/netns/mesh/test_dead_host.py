@@ -18,7 +18,7 @@ async def test_status_names_it_and_the_remedy() -> None:
     """A message for it, just before the kernel gives up, must not start the wait again."""
     async with Lab(2) as lab:
         first, second = lab.hosts
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         await second.expose()
         await anyio.sleep(2)
         lab.partition(first, second)

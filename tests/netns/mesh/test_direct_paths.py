@@ -33,7 +33,7 @@ STREAM_BYTES = 30_000_000
 
 async def start(lab: Lab, *options: str, password: str | None = None) -> None:
     """Start the nodes, and wait until the others know each other through the first."""
-    await lab.start_weft(*options, mesh=True, password=password, connect_timeout_s=None)
+    await lab.start_weft(*options, password=password, connect_timeout_s=None)
     for one, other in zip(lab.hosts[1:], (*lab.hosts[2:], lab.hosts[1]), strict=True):
         await until_route(one, other, "idle", "direct", "relayed")
 

@@ -21,7 +21,7 @@ FREEZE_S = 6
 
 async def test_a_router_that_resumes_discards_the_floods_that_have_waited() -> None:
     async with Lab(4, topology="ring") as lab:
-        await lab.start_weft("--no-discovery", mesh=True)
+        await lab.start_weft("--no-discovery")
         relay, left, _, right = lab.hosts
 
         async def relays() -> bool:

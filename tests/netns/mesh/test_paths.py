@@ -42,7 +42,7 @@ async def forwarder(host: Host) -> dict[str, Any]:
 async def test_a_path_that_drops_large_packets(password: str | None) -> None:
     """The nodes find the MTU of the path, and gossip passes as well (row 105)."""
     async with Lab(2, switch_mtu=700, underlay_offloads=False) as lab:
-        await lab.start_weft(mesh=True, password=password)
+        await lab.start_weft(password=password)
         one, other = lab.containers
         room = 700 + BRIDGE_SLACK - OVERHEAD - (SEALED if password else 0)
 
@@ -62,7 +62,7 @@ async def test_a_path_that_drops_large_packets(password: str | None) -> None:
 @pytest.mark.daily
 async def test_a_path_mtu_that_shrinks_without_icmp(stream_tool: Path) -> None:
     async with Lab(2, underlay_offloads=False) as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         one, other = lab.containers
 
         async def at_full() -> bool:
@@ -89,7 +89,7 @@ async def test_a_path_mtu_that_shrinks_without_icmp(stream_tool: Path) -> None:
 async def test_jumbo_containers_over_a_common_underlay(stream_tool: Path) -> None:
     """Containers may have a larger MTU than the underlay (row 190)."""
     async with Lab(2) as lab:
-        await lab.start_weft(mesh=True, mtu=65535, password=PASSWORD)
+        await lab.start_weft(mtu=65535, password=PASSWORD)
         one, other = lab.containers
         assert one.mtu("eth0") == 65535
         sent = await send(stream_tool, TcpFlow(one, other, other.ipv4, bytes_=10_000_000))
@@ -121,7 +121,7 @@ async def test_a_neighbour_behind_nat(password: str | None) -> None:
 async def test_a_silent_neighbour_is_given_up() -> None:
     """The connection ends by the overlay's time-out, although TCP still works."""
     async with Lab(2) as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         first, second = lab.hosts
         with stopped(second, "router"):
 

@@ -66,7 +66,7 @@ async def dropping(host: Host, rule: str) -> AsyncIterator[None]:
 @pytest.fixture(scope="module")
 async def shared(anyio_backend: object) -> AsyncIterator[Lab]:
     async with Lab(2, containers=0) as lab:
-        await lab.start_weft("--ipalloc-range6=fd00:32::/56", mesh=True, connect_timeout_s=None)
+        await lab.start_weft("--ipalloc-range6=fd00:32::/56", connect_timeout_s=None)
         await until_overlay(lab.hosts[1], "h1", "fastdp")
         yield lab
 
@@ -77,7 +77,7 @@ async def relayed() -> AsyncIterator[Lab]:
     async with Lab(3, containers=0) as lab:
         _, h2, h3 = lab.hosts
         await drop(h3, f"ip saddr {h2.address} meta l4proto tcp")
-        await lab.start_weft(mesh=True, connect_timeout_s=None)
+        await lab.start_weft(connect_timeout_s=None)
         await until_overlay(h2, "h1", "fastdp")
         await until_overlay(h2, "h3", "sleeve")
         yield lab

@@ -35,7 +35,7 @@ async def arrives(traffic: NumberedTraffic) -> None:
 
 
 async def start(lab: Lab, *options: str) -> None:
-    await lab.start_weft(*options, mesh=True)
+    await lab.start_weft(*options)
     await lab.converged(overlay="fastdp")
 
 

@@ -82,7 +82,7 @@ async def test_frames_go_over_tcp_where_udp_is_blocked() -> None:
     async with Lab(2) as lab:
         one, other = lab.hosts
         await block_udp(one, "input", "output")
-        await lab.start_weft(mesh=True, connect_timeout_s=None)
+        await lab.start_weft(connect_timeout_s=None)
         await until_ping(one, other)
         assert [each["Name"] for each in await streams_of(one)] == [other.peer_name]
 
@@ -90,7 +90,7 @@ async def test_frames_go_over_tcp_where_udp_is_blocked() -> None:
 @pytest.mark.daily
 async def test_udp_is_lost_one_way_and_comes_back(stream_tool: Path) -> None:
     async with Lab(2, underlay="ipv6") as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         await lab.converged(overlay="fastdp")
         (one, other), (source, target) = lab.hosts, lab.containers
         await block_udp(one, "output")
@@ -149,7 +149,7 @@ async def test_frames_go_on_after_a_handover_and_the_death_of_the_peer() -> None
     async with Lab(3) as lab:
         *others, guest = lab.hosts
         await block_udp(guest, "input", "output")
-        await lab.start_weft(mesh=True, password=PASSWORD)
+        await lab.start_weft(password=PASSWORD)
         (stream,) = await streams_of(guest)
         far, near = sorted(others, key=lambda host: host.peer_name == stream["Name"])
         old = guest.weft

@@ -81,7 +81,7 @@ async def start(lab: Lab, host: Host) -> None:
 async def test_two_nodes_without_a_connection_take_a_direct_path():
     async with Lab(5) as lab:
         one, other = lab.hosts[2], lab.hosts[4]  # by their names, neighbours in no order
-        await lab.start_weft("--full-mesh-limit=3", mesh=True, connect_timeout_s=None)
+        await lab.start_weft("--full-mesh-limit=3", connect_timeout_s=None)
 
         async def is_direct() -> bool:
             ping = await one.containers[0].ping(other.containers[0])

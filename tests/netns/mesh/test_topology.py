@@ -51,7 +51,7 @@ async def reaches(one: Container, other: Container) -> bool:
 async def test_three_nodes_from_one_target() -> None:
     """Nodes that know only the first one connect to each other (row 101)."""
     async with Lab(3) as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         await lab.converged()
         _, second, third = lab.hosts
         # the third was given only the first, and so was the second
@@ -76,7 +76,7 @@ async def test_three_nodes_from_one_target() -> None:
 async def test_a_line_without_discovery_relays_frames_and_gossip() -> None:
     """The middle node relays between the ends (row 120, without discovery)."""
     async with Lab(3, "line") as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         first, middle, last = lab.hosts
         assert [each["Name"] for each in await first.connections()] == [middle.peer_name]
         # gossip crosses: the ends know of each other's only connection
@@ -121,7 +121,7 @@ async def test_a_line_with_discovery_survives_its_middle() -> None:
 @pytest.mark.daily
 async def test_twelve_at_once() -> None:
     async with Lab(12) as lab:
-        await lab.start_weft(mesh=True, connect_timeout_s=None)
+        await lab.start_weft(connect_timeout_s=None)
         waited = await lab.converged()
         print(f"all agree {waited:.1f} s after the last was ready")
         for other in lab.containers[1:]:
@@ -132,7 +132,7 @@ async def test_twelve_at_once() -> None:
 @pytest.mark.daily
 async def test_a_node_restarted_with_its_name_is_taken_back() -> None:
     async with Lab(3) as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         await lab.converged()
         first, second, third = lab.hosts
 
@@ -156,7 +156,7 @@ async def test_a_node_restarted_with_its_name_is_taken_back() -> None:
 @pytest.mark.daily
 async def test_control_dies_and_frames_go_on() -> None:
     async with Lab(2) as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         one, other = lab.containers
         host = lab.hosts[0]
         routers = host.pids("router")
@@ -209,7 +209,7 @@ async def _says(host: Host, text: str) -> bool:
 async def test_two_nodes_with_one_name_learn_of_each_other() -> None:
     async with Lab(4, "line") as lab:
         lab.hosts[3].peer_name = lab.hosts[0].peer_name
-        await lab.start_weft(mesh=True, connect_timeout_s=None)
+        await lab.start_weft(connect_timeout_s=None)
         text = "another router in this network has the name of this one"
         for host in (lab.hosts[0], lab.hosts[3]):
             await until(lambda host=host: _says(host, text), "status names it", poll_s=0.5)
@@ -245,7 +245,7 @@ async def test_both_dial_each_other_at_once() -> None:
 @pytest.mark.daily
 async def test_a_partition_heals() -> None:
     async with Lab(5) as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         await lab.converged()
         left, right = lab.hosts[:2], lab.hosts[2:]
         lab.split(left, right)

@@ -72,7 +72,7 @@ def drop(lab: Lab, host: Host, match: str) -> None:
 async def test_udp_of_one_host(tmp_path: Path, match: str) -> None:
     async with Lab(6) as lab:
         *healthy, faulty = lab.hosts
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         series = await raises(tmp_path, lab.hosts)
         assert not [key for key in series if key.startswith("weft_peer_warnings")]
         drop(lab, faulty, match)
@@ -86,7 +86,7 @@ async def test_udp_of_one_host(tmp_path: Path, match: str) -> None:
 async def test_a_partitioned_host(tmp_path: Path) -> None:
     async with Lab(6) as lab:
         *healthy, faulty = lab.hosts
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         await faulty.ask_weft("expose")
         await faulty.run("sysctl", "-w", "net.ipv4.ip_forward=1")
         await raises(tmp_path, lab.hosts)

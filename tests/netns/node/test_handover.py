@@ -25,7 +25,7 @@ pytestmark = netns()
 async def lab(request: pytest.FixtureRequest) -> AsyncIterator[Lab]:
     """Connect two hosts in a mesh."""
     async with Lab(2) as built:
-        await built.start_weft(mesh=True, password=request.param)
+        await built.start_weft(password=request.param)
         for host in built.hosts:
             await host.wait_established(1)
         yield built

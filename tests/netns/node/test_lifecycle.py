@@ -42,7 +42,7 @@ async def test_ipam_works_along_a_line_without_discovery() -> None:
     async with Lab(3, "line", containers=0) as lab:
         first, middle, last = lab.hosts
         options = (*RANGE, "--ipalloc-init", "consensus=3")
-        await lab.start_weft(*options, mesh=True, connect_timeout_s=None)
+        await lab.start_weft(*options, connect_timeout_s=None)
         guests = await attach_all(lab)
         whole = await until_one_ring(lab.hosts)
         assert {peer for _, peer in whole} <= {host.peer_name for host in lab.hosts}
@@ -150,7 +150,7 @@ async def test_both_nodes_reset_one_after_the_other() -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         options = (*RANGE, *seeds(lab.hosts))
-        await lab.start_weft(*options, mesh=True, connect_timeout_s=None)
+        await lab.start_weft(*options, connect_timeout_s=None)
         await until_one_ring(lab.hosts)
         given = []
         for host, other in ((first, second), (second, first)):

@@ -26,7 +26,7 @@ def _flows(host: Host) -> int:
 
 async def test_the_kernel_forgets_the_flows_of_the_data_path() -> None:
     async with Lab(2, containers=0) as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         one, other = lab.hosts
         for host in lab.hosts:
             await host.wait_established(1)

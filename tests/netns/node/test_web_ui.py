@@ -87,7 +87,7 @@ async def test_a_browser_shows_the_containers_of_a_running_node(tmp_path: Path) 
             assert chromium.complaints() == []
 
     async with Lab(1, containers=0) as lab:
-        await lab.start_weft(mesh=True)
+        await lab.start_weft()
         guest = lab.new_guest(lab.hosts[0], "web")
         await guest.attach()
         async with on_loopback(lab.hosts[0]) as address:
@@ -144,7 +144,6 @@ async def test_faults_are_seen_at_a_glance(tmp_path: Path) -> None:
         second.spawn("iperf3", "-c", slow.address, "-p", "5999", *load)
         await lab.start_weft(
             *("--ipalloc-init=consensus=5", "--ipalloc-range=10.32.0.0/27"),
-            mesh=True,
             connect_timeout_s=None,
         )
         for host in lab.hosts:

@@ -185,7 +185,7 @@ async def test_a_neighbour_behind_nat_whose_mapping_changes(overlay) -> None:
     """The second host translates its own datagrams, to an address that the connection lacks."""
     async with Lab(2) as lab:
         first, second = lab.hosts
-        await lab.start_weft(*options(overlay), mesh=True)
+        await lab.start_weft(*options(overlay))
         await lab.converged(overlay=overlay)
         second.ip("addr add 10.99.0.9/24 dev eth0")
         await second.run(

@@ -122,9 +122,7 @@ async def _run(options: Options) -> Findings:
             raw_ends = lab.raw_pair()
             step("start the nodes")
             given = options.for_nodes(nodes)
-            await lab.start_weft(
-                *given, mesh=True, password=password, keys=keys, connect_timeout_s=None
-            )
+            await lab.start_weft(*given, password=password, keys=keys, connect_timeout_s=None)
             step("initialise IPAM")
             division_s = await demo_addresses.seed_ring(lab)
             step("attach containers")
@@ -186,7 +184,7 @@ async def _measure_unencrypted(options: Options, step: Step, errors: list[str]) 
     step("start unencrypted nodes")
     failures: list[str] = []
     async with Lab(2, containers=0, underlay=options.family) as lab:
-        await lab.start_weft(*options.for_nodes(2), mesh=True, connect_timeout_s=None)
+        await lab.start_weft(*options.for_nodes(2), connect_timeout_s=None)
         await _attach_containers(lab, failures)
         one, other = lab.containers
         pair = await measure_pair(
