@@ -23,7 +23,6 @@ from ipaddress import (
 from typing import Any, Final
 
 from weftnet.base.errors import CniError
-from weftnet.base.text import is_quoted_number
 from weftnet.cni.codes import invalid
 
 Address = IPv4Address | IPv6Address
@@ -31,6 +30,7 @@ Interface = IPv4Interface | IPv6Interface
 Network = IPv4Network | IPv6Network
 
 _SHOWN_LEN = 64
+_NUMBER: Final = re.compile(r"-?[0-9]+(\.[0-9]+)?")
 #: The keys of CNI_ARGS that contain a container's name.
 _NAMES: Final = ("K8S_POD_NAME", "NERDCTL_CNI_DHCP_HOSTNAME")
 #: Six octets as Go's libraries read them: 02:00:5e:10:00:01, 02-00-5e-10-00-01, 0200.5e10.0001.
@@ -51,7 +51,7 @@ def _quoted(where: str, key: str, what: str, value: object) -> CniError:
 
 def refuse_quoted_number(where: str, key: str, value: object) -> None:
     """Refuse a number in quotes, which templates often produce, and advise removing the quotes."""
-    if is_quoted_number(value):
+    if isinstance(value, str) and _NUMBER.fullmatch(value):
         raise _quoted(where, key, "number", value)
 
 
