@@ -37,7 +37,6 @@ def responses(listen, clients, *targets):
         found = []
         with DnsServer((listen, 53), for_all(responder()), forwarder, clients) as server:
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(forwarder.run)
                 tasks.start_soon(server.run)
                 for source, target in targets:
                     with (

@@ -84,9 +84,6 @@ async def test_a_client_may_get_the_source_port_of_a_forwarded_query(netns, serv
     local = Responder(names, DOMAIN, 1, random.Random(1))
 
     class Aardvark:
-        def begin(self, *_):
-            return False
-
         async def forward(self, query, *_, **__):
             return error_response(query, dns.rcode.NXDOMAIN)
 

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from pathlib import Path
 
 import anyio
@@ -49,19 +48,9 @@ async def ask(
     return found
 
 
-@asynccontextmanager
-async def forwarding(
-    file: Path, *servers: str, timeout_s: float = 4.0
-) -> AsyncIterator[DnsForwarder]:
-    ours = forwarder(file, *servers, timeout_s=timeout_s)
-    async with anyio.create_task_group() as tasks:
-        tasks.start_soon(ours.run)
-        yield ours
-        tasks.cancel_scope.cancel()
-
-
 async def test_a_query_goes_to_the_first_server(file: Path) -> None:
-    async with upstream(ONE) as one, upstream(TWO) as two, forwarding(file, ONE, TWO) as ours:
+    ours = forwarder(file, ONE, TWO)
+    async with upstream(ONE) as one, upstream(TWO) as two:
         for tcp in (False, True):
             found = await ask(ours, tcp=tcp)
             assert found.answer[0][0].address == "192.0.2.7"
@@ -71,11 +60,8 @@ async def test_a_query_goes_to_the_first_server(file: Path) -> None:
 
 @pytest.mark.fake_clock
 async def test_an_unresponsive_server_delays_only_one_query(file: Path) -> None:
-    async with (
-        upstream(ONE, is_silent) as one,
-        upstream(TWO) as two,
-        forwarding(file, THREE, ONE, TWO) as ours,
-    ):
+    ours = forwarder(file, THREE, ONE, TWO)
+    async with upstream(ONE, is_silent) as one, upstream(TWO) as two:
         for _ in range(3):
             with anyio.fail_after(2):
                 assert (await ask(ours)).answer
@@ -87,21 +73,21 @@ async def test_an_error_response_falls_through_to_the_next_server(file: Path) ->
         return refuse(query)
 
     async with upstream(ONE, refuses), upstream(TWO):
-        async with forwarding(file, ONE, TWO) as ours:
-            assert (await ask(ours)).answer
-            assert (await ask(ours, tcp=True)).answer
-        async with forwarding(file, ONE) as ours:
-            assert (await ask(ours)).rcode() == dns.rcode.SERVFAIL
+        ours = forwarder(file, ONE, TWO)
+        assert (await ask(ours)).answer
+        assert (await ask(ours, tcp=True)).answer
+        ours = forwarder(file, ONE)
+        assert (await ask(ours)).rcode() == dns.rcode.SERVFAIL
 
 
 @pytest.mark.fake_clock
 async def test_no_response_means_servfail_in_time(file: Path) -> None:
     async with upstream(ONE, is_silent):
         for servers, tcp in (((ONE,), False), ((ONE,), True), ((TWO,), False), ((OURS,), False)):
-            async with forwarding(file, *servers, timeout_s=0.6) as ours:
-                with anyio.fail_after(1.5):
-                    assert (await ask(ours, tcp=tcp)).rcode() == dns.rcode.SERVFAIL
-                assert ours.unanswered == 1
+            ours = forwarder(file, *servers, timeout_s=0.6)
+            with anyio.fail_after(1.5):
+                assert (await ask(ours, tcp=tcp)).rcode() == dns.rcode.SERVFAIL
+            assert ours.unanswered == 1
 
 
 @pytest.mark.fake_clock
@@ -111,7 +97,8 @@ async def test_a_response_counts_until_the_timeout_even_after_repetitions(file, 
         await anyio.sleep(2.2)
         return answer(query)
 
-    async with upstream(ONE, slow), forwarding(file, ONE, timeout_s=10) as ours:
+    ours = forwarder(file, ONE, timeout_s=10)
+    async with upstream(ONE, slow):
         assert (await ask(ours, tcp=tcp)).answer
 
 
@@ -120,18 +107,24 @@ async def test_a_client_with_many_waiting_queries_leaves_sockets_for_others(file
     async def dead_domain(query):
         return None if b"dead" in query else answer(query)
 
-    async with upstream(ONE, dead_domain), forwarding(file, ONE, timeout_s=1.0) as ours:
+    ours = forwarder(file, ONE, timeout_s=1.0)
+    async with upstream(ONE, dead_domain):
         before = open_files()
         ended = []
-        for number in range(100):
-            query = dns.message.make_query(f"n{number}.dead.test.", "A").to_wire()
-            assert ours.begin(query, CLIENT, ended.append)
-        assert len(ended) == 92  # 64 files, a quarter for DNS, half of that for one client
-        assert open_files() <= before + 8
-        assert (await ask(ours, client="10.32.0.10")).answer
-        (warning,) = ours._clients.warnings()
-        assert (warning.code, warning.subject) == ("dns-client-limited", CLIENT)
-        await until(lambda: len(ended) == 100, "the timeout")
+
+        async def one(number):
+            ended.append(await ask(ours, f"n{number}.dead.test."))
+
+        async with anyio.create_task_group() as tasks:
+            for number in range(100):
+                tasks.start_soon(one, number)
+            await anyio.wait_all_tasks_blocked()
+            assert len(ended) == 92  # 64 files, a quarter for DNS, half of that for one client
+            assert open_files() <= before + 8
+            assert (await ask(ours, client="10.32.0.10")).answer
+            (warning,) = ours._clients.warnings()
+            assert (warning.code, warning.subject) == ("dns-client-limited", CLIENT)
+        await until(lambda: open_files() <= before, "the sockets to be closed")
         assert (await ask(ours)).answer
 
 
@@ -141,7 +134,8 @@ async def test_a_truncated_response_is_relayed_unchanged(file: Path) -> None:
         made.flags |= dns.flags.TC
         return made.to_wire()
 
-    async with upstream(ONE, long), forwarding(file, ONE) as ours:
+    ours = forwarder(file, ONE)
+    async with upstream(ONE, long):
         assert (await ask(ours)).flags & dns.flags.TC
 
 
@@ -149,7 +143,8 @@ async def test_a_spoofed_response_is_ignored(file: Path) -> None:
     async def forges(query: bytes) -> bytes | None:
         return bytes((query[0] ^ 1,)) + answer(query)[1:]
 
-    async with upstream(ONE, forges), forwarding(file, ONE, timeout_s=0.3) as ours:
+    ours = forwarder(file, ONE, timeout_s=0.3)
+    async with upstream(ONE, forges):
         assert (await ask(ours)).rcode() == dns.rcode.SERVFAIL
 
 
@@ -159,11 +154,8 @@ async def test_a_forwarding_loop_is_detected(file: Path) -> None:
     async def asks_us(query: bytes) -> bytes | None:
         return await ours.forward(query, OURS)
 
-    async with (
-        forwarding(file, ONE, TWO) as ours,
-        upstream(ONE, asks_us) as one,
-        upstream(TWO) as two,
-    ):
+    ours = forwarder(file, ONE, TWO)
+    async with upstream(ONE, asks_us) as one, upstream(TWO) as two:
         with anyio.fail_after(3):
             assert (await ask(ours)).answer
         assert ours.loops.looping() == [ONE]
@@ -172,9 +164,9 @@ async def test_a_forwarding_loop_is_detected(file: Path) -> None:
         assert (await ask(ours, "other.example.org.")).answer
         assert len(one.queries) == before
         assert len(two.queries) >= 2
-        async with forwarding(file, ONE) as alone:
-            alone.loops._until[ONE] = time.monotonic() + 9
-            assert (await ask(alone)).rcode() == dns.rcode.SERVFAIL
+        alone = forwarder(file, ONE)
+        alone.loops._until[ONE] = time.monotonic() + 9
+        assert (await ask(alone)).rcode() == dns.rcode.SERVFAIL
 
 
 async def test_equal_queries_of_two_programs_are_not_a_loop(file: Path) -> None:
@@ -182,7 +174,8 @@ async def test_equal_queries_of_two_programs_are_not_a_loop(file: Path) -> None:
         await anyio.sleep(0.1)
         return answer(query)
 
-    async with upstream(ONE, slow), forwarding(file, ONE) as ours:
+    ours = forwarder(file, ONE)
+    async with upstream(ONE, slow):
         found: list[dns.message.Message] = []
 
         async def one() -> None:

@@ -35,7 +35,6 @@ async def serving(tmp_path: Path, files: int = 1024) -> AsyncIterator[DnsServer]
     forwarder = DnsForwarder(HostResolvers(lambda: str(file)), HERE.__eq__, clients, 1.0, PORT)
     with DnsServer((HERE, PORT), for_all(responder()), forwarder, clients) as served:
         async with anyio.create_task_group() as tasks:
-            tasks.start_soon(forwarder.run)
             tasks.start_soon(served.run)
             yield served
             tasks.cancel_scope.cancel()

@@ -14,7 +14,7 @@ from __future__ import annotations
 import contextlib
 import math
 import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import partial
 from ipaddress import ip_address
 from typing import Final
@@ -127,10 +127,6 @@ class _RuntimeResolver:
         self.netns = netns
         self.responder = responder
         self.share = share
-
-    def begin(self, query: bytes, client: str, on_response: Callable[[bytes], None]) -> bool:  # noqa: ARG002
-        """Return False, so that the server calls ``forward`` in a task; there is no faster path."""
-        return False
 
     async def _addresses(self, server: str, name: str, versions: Iterable[int]) -> list[int]:
         """Return the addresses that the resolver itself has for a name."""

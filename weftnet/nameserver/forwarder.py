@@ -2,10 +2,8 @@
 
 :mod:`weftnet.nameserver.exchange` decides which server to query, and when to stop.
 
-One task handles all UDP queries. Each query has its own sockets, so an attacker who wants to spoof
-a response has to guess both the port and the query's id. To keep the latency low, the first
-datagram is sent directly from :meth:`DnsForwarder.begin`. For the same reason, a query's sockets
-are closed only after the client has its response. A socket for the next query is opened then, too.
+Each query has its own task, and its own socket for each server. So an attacker who wants to spoof a
+response has to guess both the port and the query's id.
 
 The host's resolver may in turn use this node as its server. A query for an external name would then
 loop for ever. A query that arrives while an equal one is in flight suggests such a loop, but it may
@@ -15,12 +13,9 @@ query for a random name. If a probe comes back to this node, its resolver forms 
 
 from __future__ import annotations
 
-import heapq
-import itertools
+import asyncio
 import logging
-import math
 import secrets
-import select
 import socket
 import time
 from collections import Counter
@@ -30,11 +25,9 @@ from typing import Final
 
 import anyio
 import dns.rcode
-import msgspec
 
 from weftnet.base.log import kv
 from weftnet.base.readiness import wait_readable
-from weftnet.base.reconciler import keep_running
 from weftnet.base.trigger import Trigger
 from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.exchange import UpstreamExchange, question_of
@@ -45,10 +38,6 @@ from weftnet.nameserver.tcp import MessageStream
 PORT: Final = 53
 #: Seconds for which a server that did not respond is tried after all other servers.
 SILENT_S: Final = 30.0
-
-#: Maximum age of a socket that was opened ahead of its query. The age is limited because the
-#: socket's source address is fixed, while the host's addresses may change.
-FRESH_S: Final = 1.0
 
 log = logging.getLogger(__name__)
 
@@ -92,7 +81,6 @@ class DnsForwarder:
         self._port = port
         self._pending: Counter[bytes] = Counter()
         self._silent_until: dict[str, float] = {}
-        self._queries = UpstreamQueries(port)
 
     def servers(self, client: str = "") -> list[str]:
         """Return the servers to query, the best first."""
@@ -106,22 +94,6 @@ class DnsForwarder:
         ]
         return sorted(found, key=lambda server: self._silent_until.get(server, now) > now)
 
-    async def run(self) -> None:
-        """Receive UDP responses until cancelled; no query can begin after that."""
-        await self._queries.run()
-
-    def begin(self, query: bytes, client: str, on_response: Callable[[bytes], None]) -> bool:
-        """Forward a query by UDP, and call ``on_response`` with a response within the timeout.
-
-        Return False without sending if the query may have come back in a forwarding loop. The
-        caller must then use :meth:`forward`, which can wait for a test of the loop.
-        """
-        question = question_of(query)
-        if question in self._pending or self.loops.awaits(question):
-            return False
-        self._by_udp(query, client, self.servers(client), on_response)
-        return True
-
     async def forward(self, query: bytes, client: str, *, tcp: bool = False) -> bytes:
         """Forward the query of ``client``; return a response within the timeout."""
         question = question_of(query)
@@ -131,77 +103,21 @@ class DnsForwarder:
         is_back = question in self._pending and (client in servers or self._is_ours(client))
         if is_back and await self.loops.test(question, servers):
             return error_response(query, dns.rcode.SERVFAIL)
-        if tcp:
-            return await self._by_tcp(query, client, servers)
-        ended, found = anyio.Event(), [b""]
-
-        def keep(response: bytes) -> None:
-            found[0] = response
-            ended.set()
-
-        self._by_udp(query, client, servers, keep)
-        await ended.wait()
-        return found[0]
-
-    def _by_udp(
-        self, query: bytes, client: str, servers: list[str], on_response: Callable[[bytes], None]
-    ) -> None:
-        def ended(exchange: UpstreamExchange) -> None:
-            on_response(self._end(exchange, client))
-
-        if (exchange := self._start(query, client, servers)) is None:
-            on_response(error_response(query, dns.rcode.SERVFAIL))
-        else:
-            self._queries.begin(UpstreamQuery(query, exchange, ended))
-
-    async def _by_tcp(self, query: bytes, client: str, servers: list[str]) -> bytes:
-        """Query the servers in turn; a connection stays open while the next server is tried."""
-        if (exchange := self._start(query, client, servers)) is None:
-            return error_response(query, dns.rcode.SERVFAIL)
-        connected: set[str] = set()
-        progress = Trigger()
-
-        async def attempt(server: str) -> None:
-            if (response := await _query_by_tcp(server, self._port, query)) is None:
-                exchange.failed(server, time.monotonic())
-            else:
-                exchange.handle_response(server, response, time.monotonic())
-            connected.remove(server)
-            progress.set()
-
-        try:
-            async with anyio.create_task_group() as tasks:
-                while exchange.response is None:
-                    server = exchange.next_server(time.monotonic())
-                    if server is not None and server not in connected:
-                        connected.add(server)
-                        tasks.start_soon(attempt, server)
-                    await progress.wait(exchange.due - time.monotonic())
-                tasks.cancel_scope.cancel()
-        finally:
-            found = self._end(exchange, client)
-        return found
-
-    def _start(self, query: bytes, client: str, servers: list[str]) -> UpstreamExchange | None:
-        """Reserve a socket for each server; return None if the client has reached its quota."""
         if not self._clients.take(client, len(servers)):
-            return None
+            return error_response(query, dns.rcode.SERVFAIL)
         exchange = UpstreamExchange(query, servers, time.monotonic(), self._timeout_s)
-        self._pending[exchange.question] += 1
-        return exchange
-
-    def _end(self, exchange: UpstreamExchange, client: str) -> bytes:
-        """Release a finished query's quota; return its response, or b"" if it was cancelled."""
-        self._clients.release(client, len(exchange.servers))
-        self._pending[exchange.question] -= 1
-        if not self._pending[exchange.question]:
-            del self._pending[exchange.question]
-        if exchange.response is None:
-            return b""
+        self._pending[question] += 1
+        try:
+            response = await _Attempts(exchange, query, self._port).run(tcp=tcp)
+        finally:
+            self._clients.release(client, len(servers))
+            self._pending[question] -= 1
+            if not self._pending[question]:
+                del self._pending[question]
         for server in exchange.silent:
             self._silent_until[server] = time.monotonic() + SILENT_S
-        self.unanswered += exchange.response[3] & 15 == dns.rcode.SERVFAIL
-        return exchange.response
+        self.unanswered += response[3] & 15 == dns.rcode.SERVFAIL
+        return response
 
     async def _probe(self, server: str, query: bytes) -> None:
         with suppress(OSError), connect(server, self._port) as sock:
@@ -209,150 +125,88 @@ class DnsForwarder:
             await wait_readable(sock.fileno())
 
 
-async def _query_by_tcp(server: str, port: int, query: bytes) -> bytes | None:
-    """Send a query by TCP and return the response; None if the server does not respond."""
-    ident = secrets.token_bytes(2)
-    try:
-        async with await anyio.connect_tcp(server, port) as stream:
-            messages = MessageStream(stream)
-            await messages.send(ident + query[2:])
-            response = await messages.receive()
-    except OSError, anyio.EndOfStream, anyio.BrokenResourceError:
-        return None
-    return response if response[:2] == ident else None
+class _Attempts:
+    """The sockets of one query, which is sent to the servers that ``exchange`` chooses.
 
+    UDP sockets are read by callbacks of the event loop. A further task for each server, as with
+    TCP, would double the latency.
+    """
 
-class UpstreamQuery(msgspec.Struct, eq=False):
-    """A query in flight; ``on_end`` is called when its exchange has ended."""
-
-    query: bytes
-    exchange: UpstreamExchange
-    on_end: Callable[[UpstreamExchange], None]
-    sockets: dict[str, socket.socket] = msgspec.field(default_factory=dict)
-
-
-class _Attempt(msgspec.Struct, eq=False):
-    """A server that was queried, and the id of that query."""
-
-    upstream: UpstreamQuery
-    server: str
-    ident: bytes
-
-
-class UpstreamQueries:
-    """The sockets and timers of all UDP queries in flight. The servers listen on ``port``."""
-
-    def __init__(self, port: int) -> None:
+    def __init__(self, exchange: UpstreamExchange, query: bytes, port: int) -> None:
+        self._exchange = exchange
+        #: A repetition keeps its id, so that a late response to the first attempt counts.
+        self._query = secrets.token_bytes(2) + query[2:]
         self._port = port
-        self._epoll = select.epoll()
-        self._attempts: dict[int, _Attempt] = {}
-        self._due: list[tuple[float, int, UpstreamQuery]] = []
-        self._numbers = itertools.count()
-        self._rearm = Trigger()
-        self._wakes_at = math.inf
-        #: A socket that was opened ahead of the next query, as (server, time of opening, socket).
-        self._next_socket: tuple[str, float, socket.socket] | None = None
+        self._progress = Trigger()
+        self._sockets: dict[str, socket.socket] = {}
+        self._connected: set[str] = set()
 
-    async def run(self) -> None:
-        """Receive responses, and query further servers in time, until cancelled."""
-        try:
-            async with anyio.create_task_group() as tasks:
-                tasks.start_soon(keep_running, "repeat DNS queries", self._run_timers)
-                await keep_running("receive DNS responses", self._run_receiver)
-        finally:
-            for attempt in list(self._attempts.values()):
-                self._close(attempt.upstream)
-            if self._next_socket is not None:
-                self._next_socket[2].close()
-            self._epoll.close()
-
-    def begin(self, upstream: UpstreamQuery) -> None:
-        """Send the query to the first server."""
-        self._advance(upstream, time.monotonic())
-
-    # --- internals -------------------------------------------------------------------------------
-
-    async def _run_receiver(self) -> None:
-        while True:
-            await anyio.wait_readable(self._epoll.fileno())
-            self._receive()
-
-    async def _run_timers(self) -> None:
-        while True:
-            self._rearm.clear()
-            self._wakes_at = self._due[0][0] if self._due else math.inf
-            await self._rearm.wait(self._wakes_at - time.monotonic())
-            now = time.monotonic()
-            while self._due and self._due[0][0] <= now:
-                _, _, upstream = heapq.heappop(self._due)
-                if upstream.exchange.response is None:
-                    self._advance(upstream, now)
-
-    def _advance(self, upstream: UpstreamQuery, now: float) -> None:
-        """Query the servers that are due, until the exchange has to wait or has ended."""
-        exchange = upstream.exchange
-        while (server := exchange.next_server(now)) is not None:
-            if not self._send(upstream, server):
-                exchange.failed(server, now)
-        if exchange.response is not None:
-            upstream.on_end(exchange)
-            self._close(upstream)
-            return
-        heapq.heappush(self._due, (exchange.due, next(self._numbers), upstream))
-        if exchange.due < self._wakes_at:
-            self._rearm.set()
-
-    def _receive(self) -> None:
-        now = time.monotonic()
-        for number, _ in self._epoll.poll(0):
-            if (attempt := self._attempts.get(number)) is None:
-                continue  # its query has ended meanwhile
-            upstream, server = attempt.upstream, attempt.server
+    async def run(self, *, tcp: bool) -> bytes:
+        """Return the response for the client."""
+        if not tcp:
             try:
-                response = upstream.sockets[server].recv(TCP_LEN_MAX)
-            except BlockingIOError:
-                continue
-            except OSError:
-                upstream.exchange.failed(server, now)
-            else:
-                if response[:2] != attempt.ident:
-                    continue
-                upstream.exchange.handle_response(server, response, now)
-            self._advance(upstream, now)
+                return await self._drive(self._send_datagram)
+            finally:
+                # The caller sends the response first, since closing a socket takes a while.
+                for server in self._sockets:
+                    asyncio.get_running_loop().call_soon(self._close, server)
+        async with anyio.create_task_group() as tasks:
+            response = await self._drive(lambda server: tasks.start_soon(self._ask_by_tcp, server))
+            tasks.cancel_scope.cancel()
+        return response
 
-    def _send(self, upstream: UpstreamQuery, server: str) -> bool:
-        """Send or repeat the query; return False if the server is unreachable.
+    async def _drive(self, send: Callable[[str], object]) -> bytes:
+        exchange = self._exchange
+        while exchange.response is None:
+            if (server := exchange.next_server(time.monotonic())) is not None:
+                send(server)
+            await self._progress.wait(exchange.due - time.monotonic())
+        return exchange.response
 
-        A repetition keeps its id, so that a late response to the first attempt counts.
-        """
+    def _handle(self, server: str, response: bytes | None) -> None:
+        """Pass a server's response to the exchange; None means that the server is unreachable."""
+        if response is None:
+            self._exchange.failed(server, time.monotonic())
+        elif response[:2] == self._query[:2]:
+            self._exchange.handle_response(server, response, time.monotonic())
+        self._progress.set()
+
+    def _send_datagram(self, server: str) -> None:
         try:
-            if (sock := upstream.sockets.get(server)) is None:
-                sock = upstream.sockets[server] = self._take(server)
-                self._attempts[sock.fileno()] = _Attempt(upstream, server, secrets.token_bytes(2))
-                self._epoll.register(sock.fileno(), select.EPOLLIN)
-            sock.send(self._attempts[sock.fileno()].ident + upstream.query[2:])
+            if (sock := self._sockets.get(server)) is None:
+                sock = self._sockets[server] = connect(server, self._port)
+            sock.send(self._query)
+            asyncio.get_running_loop().add_reader(sock.fileno(), self._receive_datagram, server)
         except OSError:
-            return False
-        return True
+            self._handle(server, None)
 
-    def _take(self, server: str) -> socket.socket:
-        """Return a socket that is connected to a server."""
-        ready, self._next_socket = self._next_socket, None
-        if ready is not None:
-            if ready[0] == server and time.monotonic() < ready[1] + FRESH_S:
-                return ready[2]
-            ready[2].close()
-        return connect(server, self._port)
+    def _receive_datagram(self, server: str) -> None:
+        try:
+            self._handle(server, self._sockets[server].recv(TCP_LEN_MAX))
+        except BlockingIOError:
+            pass
+        except OSError:
+            self._close(server)  # uvloop stops watching a socket that has reported an error.
+            self._handle(server, None)
 
-    def _close(self, upstream: UpstreamQuery) -> None:
-        """Close the sockets of a query that has ended, and open one for the next."""
-        for sock in upstream.sockets.values():
-            self._attempts.pop(sock.fileno(), None)
+    def _close(self, server: str) -> None:
+        if (sock := self._sockets.pop(server, None)) is not None:
+            asyncio.get_running_loop().remove_reader(sock.fileno())
             sock.close()
-        if self._next_socket is None and upstream.sockets:
-            server = next(reversed(upstream.sockets))
-            with suppress(OSError):
-                self._next_socket = server, time.monotonic(), connect(server, self._port)
+
+    async def _ask_by_tcp(self, server: str) -> None:
+        """Query a server, unless an earlier connection still waits for its response."""
+        if server in self._connected:
+            return
+        self._connected.add(server)
+        response = None
+        with suppress(OSError, anyio.EndOfStream, anyio.BrokenResourceError):
+            async with await anyio.connect_tcp(server, self._port) as stream:
+                messages = MessageStream(stream)
+                await messages.send(self._query)
+                response = await messages.receive()
+        self._connected.remove(server)
+        self._handle(server, response)
 
 
 def connect(server: str, port: int) -> socket.socket:
@@ -387,10 +241,6 @@ class LoopDetector:
         now = time.monotonic()
         self._until = {server: until for server, until in self._until.items() if until > now}
         return list(self._until)
-
-    def awaits(self, question: bytes) -> bool:
-        """Return whether ``question`` belongs to a probe in flight."""
-        return question in self._probes
 
     def is_probe(self, question: bytes) -> bool:
         """Return whether ``question`` belongs to a probe, and record the loop if it does."""

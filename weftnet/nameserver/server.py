@@ -10,7 +10,6 @@ import errno
 import socket
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final, Protocol, Self
 
 import anyio
@@ -52,9 +51,6 @@ _Client = tuple[Any, ...]
 
 class Upstream(Protocol):
     """A forwarder of external names, such as :class:`weftnet.nameserver.forwarder.DnsForwarder`."""
-
-    def begin(self, query: bytes, client: str, on_response: Callable[[bytes], None]) -> bool:
-        """Forward a query by UDP without a task; return False if it needs :meth:`forward`."""
 
     async def forward(self, query: bytes, client: str, *, tcp: bool = False) -> bytes:
         """Forward a query, and return the response."""
@@ -164,8 +160,7 @@ class DnsServer:
                     response = responder.respond(query)
                 if response is None:
                     self.forwarded += 1
-                    if not self._forwarder.begin(query, client[0], partial(self._respond, client)):
-                        tasks.start_soon(self._forward, query, client)
+                    tasks.start_soon(self._forward, query, client)
                 elif response:
                     send(response, client)
             except BlockingIOError:
@@ -174,9 +169,7 @@ class DnsServer:
                 continue  # a client that is gone, or unreachable
 
     async def _forward(self, query: bytes, client: _Client) -> None:
-        self._respond(client, await self._forwarder.forward(query, client[0]))
-
-    def _respond(self, client: _Client, response: bytes) -> None:
+        response = await self._forwarder.forward(query, client[0])
         with suppress(OSError):  # The client is gone, or our address has been removed.
             self._send(response, client)
 

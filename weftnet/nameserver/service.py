@@ -205,7 +205,6 @@ class NameService:
                     ("watch links for DNS", partial(links.watch, notify, pause_s=DEBOUNCE_S)),
                 ):
                     tasks.start_soon(keep_running, name, task)
-                tasks.start_soon(self._forwarder.run)
                 tasks.start_soon(self.local.saver.run)
                 task_status.started()
                 await self._reconciler.run()
