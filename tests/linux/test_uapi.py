@@ -88,7 +88,7 @@ def test_constants_of_other_layers_have_the_values_of_their_headers(module: str)
 
 def test_every_constant_is_used_and_no_module_defines_one_again() -> None:
     exempt = {ROOT / f"{module.replace('.', '/')}.py" for module in ELSEWHERE}
-    files = tracked("weftnet/*.py", "router/*.py", "capture/*.py", "cni/*.py")
+    files = tracked("weftnet/*.py", "router/*.py", "capture/*.py", "cni/*.py", "tests/lab/vlan.py")
     text = "".join(
         path.read_text(encoding="utf-8")
         for path in files

@@ -64,5 +64,5 @@ async def test_a_record_gives_way_when_the_peer_information_is_full() -> None:
         node = running.node
         node.describe(pods=PENDING * (RECORD_LEN_MAX // 2))
         assert node.own_info().pods
-        node.describe(groups=bytes(RECORD_LEN_MAX // 2))
+        node.describe(node="n" * (RECORD_LEN_MAX // 2))
         assert not node.own_info().pods
