@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import socket
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -25,7 +26,7 @@ from tests.netns.support import PASSWORD, Pinging, attachment, netns
 from tests.releases import PREVIOUS, built
 from tests.waiting import until
 from weftnet.base.version import VERSION
-from weftnet.lab.host import Host
+from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
 
 pytestmark = netns(400)
@@ -118,6 +119,30 @@ async def test_a_state_file_without_its_keys_does_not_open_the_node() -> None:
         await host.run("sh", "-c", "rm -r /var/lib/weave/*; cp /var/lib/new/* /var/lib/weave")
         await weft(host, "launch -d")
         assert (await report(host))["Members"]["Locked"]
+
+
+async def test_a_standby_keeps_the_command_line_of_a_node_in_the_foreground() -> None:
+    async with hosts_of_their_own(1) as lab:
+        (host,) = lab.hosts
+        launch = partial(host.spawn, *weft_argv(), "launch", env=weft_environment())
+        launch("--no-password", "--nickname=db", "--no-discovery")
+        await until(partial(_responds, host), "the node")
+        before = await report(host)
+        launch("--resume", "--standby", "--ready-file=/run/ready")
+        await until(partial(_has_file, host, "/run/ready"), "the standby")
+        await weft(host, "stop")
+        await until(partial(_responds, host), "the successor")
+        after = await report(host)
+        assert after["Pids"]["Control"] != before["Pids"]["Control"]
+        assert (after["Router"]["NickName"], after["Router"]["PeerDiscovery"]) == ("db", False)
+
+
+async def _responds(host: Host) -> bool:
+    return (await host.run(*weft_argv(), "status", check=False)).returncode == 0
+
+
+async def _has_file(host: Host, path: str) -> bool:
+    return (await host.run("test", "-e", path, check=False)).returncode == 0
 
 
 async def test_a_launch_drops_no_option_and_containers_keep_their_range() -> None:

@@ -126,7 +126,8 @@ def launch(options: LaunchOptions, context: typer.Context) -> None:
             refuse_peers(options)
         _supervise(options, explicit(context), context, token)
     else:
-        planned = Launch.of(context, options, Stored())
+        inherited = running.foreground_options(options.control_socket) if options.standby else {}
+        planned = Launch.of(context, options, Stored(), inherited)
         options = _with_stored(options, planned, has_token=token is not None)
         log.setup(options.log_level, options.log_format)
         _supervise(options, planned.explicit(), context, token)

@@ -188,6 +188,14 @@ def find(control_socket: Path) -> Node | None:
     return None
 
 
+def foreground_options(control_socket: Path) -> Words:
+    """Return the options on the command line of a foreground node, which stores none of them."""
+    node = find(control_socket)
+    if node is None or (note := node.note) is None or note.is_detached:
+        return {}
+    return {field: note.options[field] for field in declared(LaunchOptions) if field in note.typed}
+
+
 def is_running(options: LaunchOptions) -> bool:
     """Return whether a node runs here, even as separate control and router services.
 

@@ -180,8 +180,16 @@ class Launch:
         self.settings = Settings.of(self.arguments, self.variables, self.path)
 
     @classmethod
-    def of(cls, context: typer.Context, options: LaunchOptions, stored: Stored | None) -> Self:
+    def of(
+        cls,
+        context: typer.Context,
+        options: LaunchOptions,
+        stored: Stored | None,
+        inherited: Words | None = None,
+    ) -> Self:
         """Return the settings of ``weft launch``. A launch without options uses the stored ones.
+
+        ``inherited`` are the options on the command line of the node that a standby replaces.
 
         Raises:
             ConfigError: the launch has options, but omits a stored option or peer.
@@ -192,6 +200,7 @@ class Launch:
         # A variable of the caller, such as WEAVE_MTU, changes only its own option. Unlike an option
         # on the command line, it does not require that the other stored options are repeated.
         changes: Words = {field: [] for field in gone} | given(options, typed)
+        changes = (inherited or {}) | changes
         keeps = not options.no_stored_options
         launch = cls(stored, changes, keeps=keeps, no_password=options.no_password)
         launch._is_launch, launch._uses_stored = True, keeps and typed <= _KEEPING
