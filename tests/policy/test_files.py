@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import random
 import tracemalloc
-from itertools import chain, repeat
+from itertools import batched, chain, repeat
 from typing import Any
 
 import pytest
@@ -64,6 +64,16 @@ def test_a_policy_is_the_same_however_it_was_saved(encoding: str, line_end: str)
     assert refusal(wrong).startswith("line 12: spec.ingress[0].ports[0].порт: there is no such")
 
 
+@pytest.mark.parametrize("chunk_len", [1, 2, 3, 1000])
+@pytest.mark.parametrize("between", [b"", b"---\r\n"])
+def test_files_with_byte_order_marks_are_concatenated(between: bytes, chunk_len: int) -> None:
+    texts = (GOOD.removeprefix("---\n").replace("good", name) for name in ("one", "two"))
+    content = between.join(each.replace("\n", "\r\n").encode("utf-8-sig") for each in texts)
+    reader = ManifestReader()
+    reader.read("f.yaml", map(bytes, batched(content, chunk_len, strict=False)))
+    assert [each.name for each in reader.result().policies] == ["one", "two"]
+
+
 def test_a_list_as_kubectl_exports_it() -> None:
     meta = {"name": "a", "namespace": "x", "uid": "1", "managedFields": [{"manager": "kubectl"}]}
     spec = {"podSelector": {"matchLabels": {"app": "web"}}, "policyTypes": ["Ingress"]}
@@ -107,10 +117,6 @@ def test_workloads_stand_for_their_pods() -> None:
         (
             POD + "  labels:\n    app: {{ .Values.app }}\n",
             "line 5: a key is not text; if this is a template, render it first",
-        ),
-        (
-            POD + "---\n\ufeff" + GOOD.removeprefix("---\n"),
-            "line 5: this is not an object of Kubernetes; it has no kind",
         ),
         (
             '{"kind": "List", "items": [\n{"kind": "Secret"},\n7]}',

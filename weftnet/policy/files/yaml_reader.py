@@ -11,6 +11,7 @@ Ref: go.yaml.in/yaml/v2, resolve.go and decode.go; sigs.k8s.io/yaml, yaml.go.
 
 from __future__ import annotations
 
+import codecs
 import math
 import re
 from collections.abc import Iterable, Iterator
@@ -73,7 +74,7 @@ class _Loader(Composer, CParser, SafeConstructor, BaseResolver):  # type: ignore
         Composer.__init__(self)
         BaseResolver.__init__(self)
         self._file = file
-        self._chunks = filter(None, chunks)
+        self._chunks = filter(None, _without_inner_marks(chunks))
         #: The size of the current object, in bytes and in values.
         self._length = self._values = 0
         self._aliased = 0
@@ -191,6 +192,16 @@ class _Loader(Composer, CParser, SafeConstructor, BaseResolver):  # type: ignore
 
 for _name, _pattern, _first in _SCALARS:
     _Loader.add_implicit_resolver(_TAG + _name, re.compile(rf"({_pattern})\Z"), _first)
+
+
+def _without_inner_marks(chunks: Iterable[bytes]) -> Iterator[bytes]:
+    """Remove the byte order marks of concatenated files, which libyaml takes for indentation."""
+    held = b""  # the last bytes so far, which may be a line end and a part of a mark
+    for chunk in chunks:
+        text = (held + chunk).replace(b"\n" + codecs.BOM_UTF8, b"\n")
+        yield text[:-3]
+        held = text[-3:]
+    yield held
 
 
 def _is_complete(found: dict[str, Any]) -> bool:
