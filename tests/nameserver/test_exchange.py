@@ -105,6 +105,14 @@ def test_an_error_may_omit_the_question_section() -> None:
     assert rcode_of(exchange) == dns.rcode.FORMERR
 
 
+def test_a_truncated_response_may_omit_the_question_section() -> None:
+    exchange = UpstreamExchange(WIRE, ["a"], 0.0, LIMIT_S)
+    exchange.handle_response("a", reply()[:2] + b"\x81\x80" + bytes(8), 0.1)
+    assert exchange.response is None
+    exchange.handle_response("a", reply()[:2] + b"\x83\x80" + bytes(8), 0.1)
+    assert exchange.response == WIRE[:2] + b"\x83\x80" + bytes(8)
+
+
 @pytest.mark.slow
 @given(
     st.lists(

@@ -100,10 +100,9 @@ class UpstreamExchange:
         """Return whether a datagram is a response to this query, and not to an earlier one."""
         if len(response) < HEADER_LEN or not response[2] & 0x80:
             return False
-        # A server that cannot parse the query may omit the question section from its error.
-        return question_of(response) == self.question or (
-            response[4:6] == b"\0\0" and response[3] & 15 > 0
-        )
+        # A server may omit the question section from an error, and from a truncated response.
+        may_omit = response[3] & 15 > 0 or response[2] & 0x02 > 0
+        return question_of(response) == self.question or (response[4:6] == b"\0\0" and may_omit)
 
 
 def question_of(message: bytes) -> bytes:
