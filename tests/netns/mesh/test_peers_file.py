@@ -69,6 +69,10 @@ async def _has_neighbours(host: Host, *others: Host) -> bool:
     return found == {each.peer_name for each in others}
 
 
+async def _advises(host: Host, text: str) -> bool:
+    return any(text in each for each in (await host.report())["Warnings"])
+
+
 def _has_logged(host: Host, text: str, start: int = 0) -> bool:
     assert host.weft is not None
     return text in host.weft.stderr()[start:]
@@ -102,6 +106,9 @@ async def test_a_removed_peer_does_not_return_after_a_crash(lab: Lab) -> None:
     await h1.start_weft("--static", h1.write_peers(peers_file([h1, h2])))
     await until(lambda: _has_logged(h1, f'addr={h3.address} reason="{REFUSAL}'), "the refusal")
     assert (await h1.weft_status("targets")).split() == [h2.address]
+    await h3.kill_weft()
+    await h3.start_weft("--static", h3.write_peers(peers_file(lab.hosts)))
+    await until(lambda: _advises(h3, "the peers files of both hosts"), "the refused host's warning")
     with pytest.raises(CommandError, match="peers are fixed by the peers file"):
         await h1.connect(h3.address)
 

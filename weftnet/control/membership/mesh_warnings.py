@@ -64,6 +64,7 @@ class MeshWarnings:
     ) -> None:
         self._mesh = mesh
         self._conn_limit = settings.conn_limit
+        self._has_peers_file = settings.static is not None
         self._of_password = of_password
         #: Warnings about what the user has chosen; shown for the whole run.
         self._fixed: tuple[NodeWarning, ...] = ()
@@ -93,7 +94,7 @@ class MeshWarnings:
             *self._recent.current(now),
             *over_tcp(mesh, streaming),
             *self._silent.warnings(now),
-            *unreached(mesh),
+            *unreached(mesh, has_peers_file=self._has_peers_file),
             *legacy_peers(mesh),
             *too_old(mesh),
             *old_password(mesh),
@@ -340,7 +341,7 @@ def over_tcp(mesh: Mesh, links: Sequence[Link]) -> Iterator[NodeWarning]:
         )
 
 
-def unreached(mesh: Mesh) -> Iterator[NodeWarning]:
+def unreached(mesh: Mesh, *, has_peers_file: bool) -> Iterator[NodeWarning]:
     """Yield warnings about configured peers that never responded, or have long been unreachable."""
     found = mesh.unreachable_peers()
     for peer in found[:_EACH_MAX]:
@@ -349,11 +350,16 @@ def unreached(mesh: Mesh) -> Iterator[NodeWarning]:
         first = check_host(port, has_refused=peer.last_error is DialError.REFUSED)
         if peer.last_error is DialError.NO_ADDRESS:
             first = "check that its name resolves on this host"
+        remedy = (
+            f"{first}; only if no node will run there again, run 'weft forget {peer.text}', which "
+            "ends the dialling"
+        )
+        if has_peers_file:
+            remedy = f"{first}; if that node runs, compare the peers files of both hosts"
         yield NodeWarning(
             WarningCode.PEER_UNREACHABLE,
             f"peer {peer.text} {what} ({peer.last_error})",
-            f"{first}; only if no node will run there again, run 'weft forget {peer.text}', which "
-            "ends the dialling",
+            remedy,
             peer.text,
             about=(peer.text,),
         )
