@@ -142,7 +142,8 @@ def control_arguments(directory: Path, number: int = 1, port: int = 0) -> list[s
     """Return the arguments of a control process that is hostN, and leaves this machine alone."""
     arguments = ["control", "--nickname", f"host{number}", "--host", f"127.0.0.{number}"]
     arguments += ["--port", str(port or free_port(HOSTS)), "--db-prefix", f"{directory}/weft-"]
-    return [*arguments, "--no-password", "--no-packet-filter", "--weave-bridge", "weft-absent"]
+    arguments += ["--no-packet-filter", "--no-fastdp", "--weave-bridge", "weft-absent"]
+    return [*arguments, "--no-password"]
 
 
 class Control(Running):

@@ -579,7 +579,7 @@ class HostService:
             present = () if state is None else state.addresses
             plain: list[str] = []
             closed: list[str] = []
-            for family in {Family.IPV4, *map(Family.of, present)}:
+            for family in set(map(Family.of, present)):
                 listing = await nft.list_table(family.nft, table)
                 plain += map(str, nft.elements(listing, ruleset.PLAIN_SET))
                 closed += map(str, nft.elements(listing, ruleset.CLOSED_SET))
