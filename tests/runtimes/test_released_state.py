@@ -158,9 +158,10 @@ async def test_a_host_with_the_running_containers_of_its_records(
 
         async def is_served() -> bool:
             link = (await host.run("ip", "-n", "blue", "link")).stdout
-            return "mtu 1380" in link and {"published", "blue"} <= await names(host)
+            has_gateway = "br1 10.32.5.1/24" in await on_bridges(host)
+            return has_gateway and "mtu 1380" in link and {"published", "blue"} <= await names(host)
 
-        await until(is_served, "the containers have their names, and the new default MTU")
+        await until(is_served, "the containers have a gateway, their names, and the new MTU")
         assert {"10.32.4.1/24", "10.32.5.2/24", "10.32.6.2/24"} <= await allocated(host)
         await host.run("ping", "-c1", "-W10", "10.32.5.2")
         assert "10.32.6.2" in await host.detach_guest("blue", ["--all"])

@@ -56,11 +56,10 @@ async def networks_are_isolated_and_status_names_the_costs() -> None:
         db.ip(f"route add {stranger.ipv4} dev ethwe")
         db.ip(f"neigh add {stranger.ipv4} lladdr {own} dev ethwe")
 
-        # any node listens to all for its first seconds
-        async def stays_open() -> bool:
-            return "IPv6 in a user namespace" in await first.weft_status()
+        async def is_limited() -> bool:
+            return "Floods: limited" in await first.weft_status()
 
-        await until(stays_open)
+        await until(is_limited, "floods are limited")
         with db.call(lambda: socket.socket(socket.AF_INET6, socket.SOCK_DGRAM)) as listener:
             index = struct.pack("i", db.call(lambda: socket.if_nametoindex("ethwe")))
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_JOIN_GROUP, pack(GROUP) + index)
