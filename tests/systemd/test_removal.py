@@ -176,7 +176,7 @@ def test_a_removed_member_returns(tmp_path: Path) -> None:
         keys = "cat /var/lib/weave/weft-host.key /etc/weft/*"
         for host in hosts:
             before = host.shell(keys)
-            assert "'weft reset' comes before" in host.shell("dpkg --remove weftnet 2>&1")
+            assert "'weft reset' before the removal" in host.shell("dpkg --remove weftnet 2>&1")
             assert host.shell("find /etc/systemd -name '*weft*'; ss -Hltn sport 6783") == ""
             admin.run("ip", "netns", "exec", "c3", "ping", "-c", "1", "-w", "5", near)
             host.shell(f"{install}; weft launch --detach")

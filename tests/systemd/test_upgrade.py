@@ -102,7 +102,7 @@ def check_removal(host: Machine, remove: str, install: str) -> None:
     """Check that a removal keeps the node, and leaves nothing after a reset."""
     files = "cat /etc/weft/* /etc/cni/net.d/*; ls /var/lib/weave/weft-data.db /opt/cni/bin"
     before, addresses = host.shell(files), host.run("weft", "ps")
-    assert "'weft reset' comes before" in host.shell(f"{remove} 2>&1")
+    assert "'weft reset' before the removal" in host.shell(f"{remove} 2>&1")
     assert host.shell("find /etc/systemd -name '*weft*'; ss -Hltn sport 6783") == ""
     assert host.shell(files) == before
     host.shell(f"{install}; weft launch --detach")
