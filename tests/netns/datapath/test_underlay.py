@@ -24,6 +24,7 @@ from weftnet.lab.decode import Record
 from weftnet.lab.frames import ethernet
 from weftnet.lab.lab import Lab
 from weftnet.lab.sniff import Capture, Packet
+from weftnet.router.held_routes import HOLD_S
 
 pytestmark = netns()
 
@@ -121,6 +122,9 @@ async def test_mesh(stream_tool: Path) -> None:
     async with Lab(3, "mesh", underlay_mtu=MTU) as lab:
         await lab.start_weft("--no-fastdp")
         await lab.converged()
+        # The mesh began as a star. Floods follow that tree too, until its routes are no longer
+        # held. That ends on a whole second, and a busy router is late.
+        await anyio.sleep(HOLD_S + 2)
         captured = await _record(lab, stream_tool)
         _assert_conforms(captured)
         _assert_every_kind_was_there(captured)
