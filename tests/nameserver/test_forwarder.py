@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -162,11 +161,28 @@ async def test_a_forwarding_loop_is_detected(file: Path) -> None:
         before = len(one.queries)
         assert before <= 4
         assert (await ask(ours, "other.example.org.")).answer
-        assert len(one.queries) == before
+        assert len(one.queries) == before + 1, "the query comes back once, and ends there"
         assert len(two.queries) >= 2
-        alone = forwarder(file, ONE)
-        alone.loops._until[ONE] = time.monotonic() + 9
-        assert (await ask(alone)).rcode() == dns.rcode.SERVFAIL
+
+
+@pytest.mark.parametrize("servers", [(ONE,), (ONE, TWO)], ids=["alone", "first"])
+async def test_a_loop_in_one_zone_leaves_the_resolver_in_use_for_other_names(file, servers):
+    async def asks_us_for_one_zone(query):
+        if b"\4zone" in query:
+            return await ours.forward(query, OURS)
+        return answer(query, "192.0.2.1")
+
+    async def fails(query):
+        return refuse(query)
+
+    ours = forwarder(file, *servers)
+    async with upstream(ONE, asks_us_for_one_zone) as one, upstream(TWO, fails):
+        assert (await ask(ours, "a.zone.test.")).rcode() == dns.rcode.SERVFAIL
+        assert ours.loops.looping() == [ONE]
+        assert (await ask(ours)).answer[0][0].address == "192.0.2.1"
+        before = len(one.queries)
+        assert (await ask(ours, "b.zone.test.")).rcode() == dns.rcode.SERVFAIL
+        assert len(one.queries) == before + 1
 
 
 async def test_equal_queries_of_two_programs_are_not_a_loop(file: Path) -> None:

@@ -8,7 +8,8 @@ response has to guess both the port and the query's id.
 The host's resolver may in turn use this node as its server. A query for an external name would then
 loop for ever. A query that arrives while an equal one is in flight suggests such a loop, but it may
 also come from another program. To find out, the forwarder sends each resolver a *probe*, which is a
-query for a random name. If a probe comes back to this node, its resolver forms a loop.
+query for a random name. If a probe comes back to this node, its resolver forms a loop. Queries that
+come back then get SERVFAIL. The resolver stays in use, since it may send back only some zones.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ SILENT_S: Final = 30.0
 
 log = logging.getLogger(__name__)
 
-#: Time for which a resolver that forms a loop is not queried.
+#: Time for which a loop counts as present after its probe has come back.
 LOOP_S: Final = 60.0
 #: Maximum time to wait for a probe to come back.
 PROBE_S: Final = 0.5
@@ -85,12 +86,11 @@ class DnsForwarder:
     def servers(self, client: str = "") -> list[str]:
         """Return the servers to query, the best first."""
         now = time.monotonic()
-        looping = self.loops.looping()
         of_client = self._upstream_of(client) if client and self._upstream_of else ()
         found = [
             server
             for server in of_client or self._resolvers.read(now).servers
-            if server not in looping and not self._is_ours(server)
+            if not self._is_ours(server)
         ]
         return sorted(found, key=lambda server: self._silent_until.get(server, now) > now)
 
@@ -246,9 +246,10 @@ class LoopDetector:
         """Return whether ``question`` belongs to a probe, and record the loop if it does."""
         if (server := self._probes.pop(question, None)) is None:
             return False
-        log.warning(
-            "forwarding loop: a resolver of this host queries this node", extra=kv(addr=server)
-        )
+        if server not in self.looping():
+            log.warning(
+                "forwarding loop: a resolver of this host queries this node", extra=kv(addr=server)
+            )
         self._until[server] = time.monotonic() + LOOP_S
         return True
 
