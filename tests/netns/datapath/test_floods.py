@@ -179,10 +179,11 @@ async def test_a_pod_is_found_without_a_flood(network: FloodLab, index: int) -> 
 
 
 async def test_a_fixed_address_is_found_by_its_list(network: FloodLab) -> None:
-    one = await network.start_pod(network.hosts[0], "10.9.0.1/24", "fd99::1/64")
-    await network.start_pod(network.hosts[1], "10.9.0.2/24", "fd99::2/64")
+    net = next(_numbers)
+    one = await network.start_pod(network.hosts[0], f"10.9.{net}.1/24", f"fd99:{net}::1/64")
+    await network.start_pod(network.hosts[1], f"10.9.{net}.2/24", f"fd99:{net}::2/64")
     before = await count(one.host, "flooded_requests")
-    assert await reaches(one, "10.9.0.2", "fd99::2")
+    assert await reaches(one, f"10.9.{net}.2", f"fd99:{net}::2")
     assert await count(one.host, "flooded_requests") == before
 
 
@@ -244,7 +245,7 @@ async def test_one_flood_finds_a_silent_container(network: FloodLab) -> None:
     sender, silent = network.pods[1], await network.start_pod(network.hosts[2])
     silent.sysctl({"net/ipv6/conf/ethwe/disable_ipv6": 1})
     # The sender's router misses the announcement of this MAC address, which only its own host sees.
-    mac = Mac.parse("0a:00:00:00:00:08")
+    mac = Mac.parse(f"0a:00:00:00:08:{next(_numbers):02x}")
     silent.ip(f"link set ethwe address {mac}")
     send_frame(silent, mac_announcer.announcement(mac.octets, DIRECTED_MAC))
     sender.ip(f"neigh replace {silent.ipv4} lladdr {mac} dev ethwe nud permanent")

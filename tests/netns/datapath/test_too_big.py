@@ -43,8 +43,7 @@ FLOOD, BURST = 6000, 500
 def _afresh(lab: Lab) -> Lab:
     """Make the containers of a shared lab forget the path MTUs and neighbours of earlier tests."""
     for container in lab.containers:
-        container.sysctl({"net/ipv4/route/flush": 1, "net/ipv6/route/flush": 0})
-        container.ip("neigh flush dev eth0 nud all")
+        container.ip("route flush cache table all", "neigh flush dev eth0 nud all")
     return lab
 
 
