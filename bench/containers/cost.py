@@ -45,7 +45,7 @@ class Schedule:
     """The lengths of the phases. The measured ones are whole periods of a node's checks, of 60 s.
 
     A node's debounces and pauses end within ``pause_s``. The flow cache also waits 30 s for a new
-    port's first packets; the lasting containers and ``settle_s`` outlast that wait.
+    port's first packets; the long-lived containers and ``settle_s`` outlast that wait.
     """
 
     many: int = MANY
@@ -53,7 +53,7 @@ class Schedule:
     settle_s: float = 35.0
     idle_s: float = 60.0
     brief: Lives = Lives(rounds=5, per_round=4, life_s=1.5)
-    lasting: Lives = Lives(rounds=3, per_round=1, life_s=38.5)
+    long_lived: Lives = Lives(rounds=3, per_round=1, life_s=38.5)
 
 
 class _Meter:
@@ -61,7 +61,7 @@ class _Meter:
 
     def __init__(self, host: Host, runtime: CniCaller, schedule: Schedule) -> None:
         self.brief_ms: Rounds = {}
-        self.lasting_ms: Rounds = {}
+        self.long_lived_ms: Rounds = {}
         self.idle_ms_per_s: dict[str, float] = {}
         self._runtime = runtime
         self._schedule = schedule
@@ -74,7 +74,7 @@ class _Meter:
         idle_ms = await self._added_ms(partial(anyio.sleep, schedule.idle_s))
         self.idle_ms_per_s = {role: ms / schedule.idle_s for role, ms in idle_ms.items()}
         await self._rounds(schedule.brief, self.brief_ms)
-        await self._rounds(schedule.lasting, self.lasting_ms)
+        await self._rounds(schedule.long_lived, self.long_lived_ms)
 
     async def _rounds(self, lives: Lives, into: Rounds) -> None:
         for _ in range(lives.rounds):
@@ -128,11 +128,13 @@ async def measure(figures: Figures, schedule: Schedule) -> None:
         if any(known - set(host.ports()) for host, known in zip(lab.hosts, ports, strict=True)):
             raise WeftError("a host has lost containers during the measurement")
     few, many = meters
-    state(figures, (few.brief_ms, many.brief_ms), (few.lasting_ms, many.lasting_ms))
+    state(figures, (few.brief_ms, many.brief_ms), (few.long_lived_ms, many.long_lived_ms))
     figures.details["idle_ms_per_s"] = [few.idle_ms_per_s, many.idle_ms_per_s]
 
 
-def state(figures: Figures, brief: tuple[Rounds, Rounds], lasting: tuple[Rounds, Rounds]) -> None:
+def state(
+    figures: Figures, brief: tuple[Rounds, Rounds], long_lived: tuple[Rounds, Rounds]
+) -> None:
     """State the CPU time on the host with few and on that with many containers, and its ratio.
 
     These are means, since a node's periodic work falls unevenly on the rounds.
@@ -143,12 +145,12 @@ def state(figures: Figures, brief: tuple[Rounds, Rounds], lasting: tuple[Rounds,
         ("attach_control", brief, ["control"], "that ratio for control alone"),
         (
             "attach_lasting",
-            lasting,
+            long_lived,
             ROLES,
             "that ratio for both, if the container runs for 38 s without traffic",
         ),
-        ("attach_lasting_router", lasting, ["router"], ""),
-        ("attach_lasting_control", lasting, ["control"], ""),
+        ("attach_lasting_router", long_lived, ["router"], ""),
+        ("attach_lasting_control", long_lived, ["control"], ""),
     ):
         is_main = name == "attach"
         few, many = (

@@ -118,13 +118,13 @@ def big_ring(peers: int) -> Ring:
 class Merging(msgspec.Struct, frozen=True):
     """The milliseconds by round for a gossip of ``size`` bytes about ``entries`` tokens.
 
-    ``news`` is the time to decode and merge it with one new entry, ``same`` without any. ``encode``
-    is the time to create it.
+    ``changed`` is the time to decode and merge it with one new entry, ``same`` without any.
+    ``encode`` is the time to create it.
     """
 
     entries: int
     size: int
-    news: list[float]
+    changed: list[float]
     same: list[float]
     encode: list[float]
 
@@ -147,7 +147,7 @@ def merging(peers: int = 1000, rounds: int = 15) -> Merging:
     core.restore(StoredIpam(), (), 0.0)
     core.on_gossip(message(entries), 0.0)
     _commit(core)
-    news: list[float] = []
+    changed: list[float] = []
     same: list[float] = []
     encode: list[float] = []
     for number in range(rounds):
@@ -156,12 +156,12 @@ def merging(peers: int = 1000, rounds: int = 15) -> Merging:
         start = time.process_time()
         data = message(entries)
         encode.append(time.process_time() - start)
-        for times in (news, same):
+        for times in (changed, same):
             start = time.process_time()
             core.on_gossip(data, 0.0)
             times.append(time.process_time() - start)
             _commit(core)
-    return Merging(len(entries), len(data), _ms(news), _ms(same), _ms(encode))
+    return Merging(len(entries), len(data), _ms(changed), _ms(same), _ms(encode))
 
 
 def _ms(seconds: list[float]) -> list[float]:

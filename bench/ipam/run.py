@@ -100,7 +100,7 @@ def _merging(figures: Figures) -> None:
     command = [sys.executable, "-P", "-m", "bench.ipam.core", "--quick"]
     found = msgspec.json.decode(_output(command, 120), type=Merging)
     text = "CPU to decode and merge a ring of 1,000 peers (about 3,000 tokens)"
-    figures.median("merge_1000_ms", found.news, text, at_most(50, aim=10), "0.0 ms")
+    figures.median("merge_1000_ms", found.changed, text, at_most(50, aim=10), "0.0 ms")
     figures.median("merge_1000_same_ms", found.same)
     figures.median("encode_1000_ms", found.encode)
 

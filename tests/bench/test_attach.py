@@ -23,7 +23,7 @@ pytestmark = [*netns(300), pytest.mark.daily]
 async def test_times_costs_and_bursts_are_measured(tmp_path: Path) -> None:
     figures = Figures()
     await to_thread.run_sync(latency.measure, figures, tmp_path, 1, 2)
-    schedule = Schedule(5, 0.3, 1.0, 1.0, brief=Lives(2, 2, 0.3), lasting=Lives(1, 1, 1.0))
+    schedule = Schedule(5, 0.3, 1.0, 1.0, brief=Lives(2, 2, 0.3), long_lived=Lives(1, 1, 1.0))
     await cost.measure(figures.under("attach-cpu"), schedule)
     for role, count in product(cost.ROLES, (cost.FEW, cost.MANY)):
         assert len(figures[f"attach_{role}_cpu_{count}_ms"].rounds) == 2

@@ -96,8 +96,8 @@ def test_the_cost_of_a_container_is_a_ratio_of_means_for_both_processes_and_for_
         {"router": [10] * 3, "control": [30] * 3},
         {"router": [20] * 3, "control": [30, 30, 120]},
     )
-    lasting = {"router": [80], "control": [20]}, {"router": [270], "control": [30]}
-    cost.state(figures, brief, lasting)
+    long_lived = {"router": [80], "control": [20]}, {"router": [270], "control": [30]}
+    cost.state(figures, brief, long_lived)
     found = figures.summary()
     assert found["attach_cpu_2_ms"] == 40
     assert found["attach_cpu_250_over_2"] == 2
