@@ -28,4 +28,4 @@ def test_commands_that_wait_say_what_for(tmp_path: Path) -> None:
             answer = client.post("/ip/c1", params={"timeout": "2"})
             assert answer.status_code == 503
             assert CAUSE in answer.text
-        assert CAUSE in node.stderr
+        node.until_logged(CAUSE)

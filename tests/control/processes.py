@@ -93,6 +93,11 @@ class Running:
     def stderr(self) -> str:
         return self.stderr_path.read_text(encoding="utf-8")
 
+    def until_logged(self, text: str) -> int:
+        """Wait until the log, which lags behind events, has a text; return how often it does."""
+        until_sync(lambda: text in self.stderr, f"the log has {text!r}")
+        return self.stderr.count(text)
+
     def notified(self, text: str) -> int:
         """Count how often the service manager has received ``text``."""
         while True:

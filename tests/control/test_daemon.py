@@ -122,6 +122,7 @@ def test_a_bad_file_on_sighup_keeps_the_old_peers(
     connected: Control, text: str, complaint: str
 ) -> None:
     _reload(connected, text)
+    connected.until_logged(complaint)
     errors = [line for line in connected.stderr.splitlines() if " ERROR " in line]
     assert len(errors) == 1
     assert complaint in errors[0]
@@ -153,8 +154,8 @@ def test_status_follows_the_router(control: Control) -> None:
         assert "  PeerDiscovery: disabled\n" in status.text
     control.until_notified("X_WEFT_ROUTER=gone")
     assert control.get("/status").status_code == 503
+    assert control.until_logged("router gone") == 1
     assert control.stderr.count("router ready") == 1
-    assert control.stderr.count("router gone") == 1
 
 
 def _answer_one(router: FakeRouter) -> None:
@@ -209,7 +210,7 @@ def test_a_client_that_is_no_router_is_rejected(control: Control) -> None:
         assert isinstance(good.receive(), Snapshot)
         with FakeRouter(control.link, schema=99) as other_release:
             assert other_release.receive() is None
-        assert "install the same release for both" in control.stderr
+        control.until_logged("install the same release for both")
         for garbage in (b"\xff" * 64, b"\0\0\0\x03abc", b"GET / HTTP/1.0\r\n\r\n"):
             with FakeRouter(control.link, hello=False) as stranger:
                 stranger.socket.sendall(garbage)

@@ -59,6 +59,13 @@ async def counters(host: Host) -> dict[str, int]:
     return found
 
 
+async def until_logged(host: Host, text: str, start: int = 0) -> None:
+    """Wait until the node's log, which lags behind events, has a text after offset ``start``."""
+    node = host.weft
+    assert node is not None
+    await until(lambda: text in node.stderr()[start:], f"{host.name} has logged {text!r}")
+
+
 def proc_file(pid: int, name: str) -> bytes:
     """Read a file of /proc for a process."""
     return Path(f"/proc/{pid}/{name}").read_bytes()

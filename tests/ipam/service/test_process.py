@@ -394,7 +394,7 @@ def test_a_full_disk(tmp_path: Path) -> None:
         assert len(set(promised.values())) == len(promised)
         owned = member.ask("GET", "/ip").json()["owned"]
         assert {each["containerid"]: each["addrs"][0] for each in owned} == promised
-        assert member.stderr.count("state file cannot be written") == 1
+        assert member.until_logged("state file cannot be written") == 1
 
 
 @pytest.mark.root

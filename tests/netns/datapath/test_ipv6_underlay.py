@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.netns.support import PASSWORD, TcpFlow, counters, grown, netns, send
+from tests.netns.support import PASSWORD, TcpFlow, counters, grown, netns, send, until_logged
 from tests.waiting import until
 from weftnet.base.ip import IPV6_MTU_MIN
 from weftnet.lab.container import Container
@@ -86,8 +86,7 @@ async def test_a_host_with_both_families_relays(stream_tool: Path) -> None:
         assert more["direct_batches"] > more.get("pipeline_batches", 0)
         assert (await first.ping(last, size=1414 - 48, ipv6=True, count=4)).received >= 2
         assert too_big_errors(first) > 0
-        assert logging.weft is not None
-        assert "frame injected" in logging.weft.stderr()
+        await until_logged(logging, "frame injected")
 
 
 async def test_jumbo_frames(stream_tool: Path) -> None:

@@ -14,7 +14,7 @@ import pytest
 
 from tests.lab.nat import put_behind_nat
 from tests.netns.encryption.test_host_keys import refusal, roles, until_warned, weft
-from tests.netns.support import PASSWORD, netns
+from tests.netns.support import PASSWORD, netns, until_logged
 from tests.releases import PREVIOUS, built
 from tests.waiting import SLOW_STOP
 from weftnet.cli.removal import Membership
@@ -161,7 +161,7 @@ async def test_hosts_join_an_inviter_behind_nat():
         await other.start_weft("--join", await home.invite(), peers=[public.address])
         await public.wait_established(2)
         assert await other.weft_status("targets") == f"{public.address}\n"
-        assert f"via={public.peer_name}" in home.weft.stderr()
+        await until_logged(home, f"via={public.peer_name}")
 
 
 @pytest.mark.daily

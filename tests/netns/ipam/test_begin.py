@@ -23,7 +23,7 @@ from tests.netns.addresses import (
     until_all_reach,
     until_one_ring,
 )
-from tests.netns.support import netns
+from tests.netns.support import netns, until_logged
 from tests.waiting import until
 from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
@@ -65,8 +65,7 @@ async def test_seeded_nodes_allocate_before_they_are_connected() -> None:
         third.ip("link del weave")
         third.peer_name = "ce:33:00:00:00:33"
         await third.start_weft(*options, peers=[first.address])
-        assert third.weft is not None
-        assert f"stored allocations are those of peer {old}" in third.weft.stderr()
+        await until_logged(third, f"stored allocations are those of peer {old}")
         assert (third.peer_name, old) not in [(peer, old) for _, peer in await ring(third)]
         given = await allocate(third, "new")
         assert given.partition("/")[0] not in {guest.ipv4 for guest in guests}

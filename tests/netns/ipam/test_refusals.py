@@ -24,7 +24,7 @@ from tests.netns.addresses import (
     until_up,
 )
 from tests.netns.stopping import killed
-from tests.netns.support import Pinging, netns
+from tests.netns.support import Pinging, netns, until_logged
 from tests.waiting import until
 from weftnet.lab.host import Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
@@ -104,8 +104,7 @@ async def test_another_range_after_a_restart() -> None:
         for guest in old:
             assert await guest.detach("--all") == [guest.ipv4]
         await restart("10.40.0.0/16")
-        assert first.weft is not None
-        assert "stored allocations are of the range 10.32.0.0/16" in first.weft.stderr()
+        await until_logged(first, "stored allocations are of the range 10.32.0.0/16")
         await until_one_ring(lab.hosts)
         guests = [lab.new_guest(host, f"new{host.index}") for host in lab.hosts]
         for guest in guests:

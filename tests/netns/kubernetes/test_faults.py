@@ -12,7 +12,7 @@ import pytest
 
 from tests.netns.kube import Cluster
 from tests.netns.kubernetes.weave_net import root_of
-from tests.netns.support import PASSWORD, netns
+from tests.netns.support import PASSWORD, netns, until_logged
 from tests.waiting import until
 from weftnet.cni.install import CONFLIST
 from weftnet.lab.host import Host, weft_argv, weft_environment
@@ -40,10 +40,8 @@ async def until_reported(cluster: Cluster, host: Host, cause: str, remedy: str, 
         await until(by_event, f"an Event of {host.name}: {cause}", timeout_s=REPORTED_S)
     except AssertionError as err:
         raise AssertionError(f"{err}\n{cluster.api.events}") from err
-    assert host.weft is not None
-    log = host.weft.stderr()
-    assert cause in log, log[-3000:]
-    assert remedy in log, log[-3000:]
+    await until_logged(host, cause)
+    await until_logged(host, remedy)
     checks = await doctor(cluster, host, **pod)
     said = [each for each in checks if cause in each["Detail"]]
     assert said, checks

@@ -10,7 +10,7 @@ import pytest
 from tests.cluster.server import NAMESPACES
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster, add
-from tests.netns.support import netns
+from tests.netns.support import netns, until_logged
 from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -28,8 +28,7 @@ async def start_without_the_api(cluster: Cluster, host: Host, **environ: str) ->
     cluster.api.refuses = 503
     cluster.start(host, **environ)
     await until(lambda: bool(host.pids("router")), "a router", timeout_s=90)
-    assert host.weft is not None
-    assert "[state-unconfirmed]" in host.weft.stderr()
+    await until_logged(host, "[state-unconfirmed]")
 
 
 async def test_a_state_is_set_aside_only_on_proof(

@@ -14,7 +14,7 @@ from typing import Any
 import anyio
 import pytest
 
-from tests.netns.support import PASSWORD, has_interface, netns
+from tests.netns.support import PASSWORD, has_interface, netns, until_logged
 from tests.waiting import until
 from weftnet.lab.host import BRIDGE, Host, weft_argv, weft_environment
 from weftnet.lab.lab import Lab
@@ -243,7 +243,7 @@ async def test_a_missing_password_is_a_warning_in_log_and_status() -> None:
     async with Lab(1) as lab:
         host = lab.hosts[0]
         await host.start_weft(peers=[])
-        assert host.weft is not None
+        await until_logged(host, "no password")
         warnings = [line for line in host.weft.stderr().splitlines() if " WARNING " in line]
         assert any("password" in line for line in warnings)
         status = await host.weft_status()

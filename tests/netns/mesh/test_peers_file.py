@@ -13,7 +13,7 @@ import pytest
 
 from tests.cni.calls.runtime import STUB, Pod
 from tests.netns.containers.cni_calls import call
-from tests.netns.support import PASSWORD, Pinging, netns
+from tests.netns.support import PASSWORD, Pinging, netns, until_logged
 from tests.waiting import until
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
@@ -73,11 +73,6 @@ async def _advises(host: Host, text: str) -> bool:
     return any(text in each for each in (await host.report())["Warnings"])
 
 
-def _has_logged(host: Host, text: str, start: int = 0) -> bool:
-    assert host.weft is not None
-    return text in host.weft.stderr()[start:]
-
-
 @pytest.mark.smoke
 async def test_a_peer_is_removed_and_added_again(lab: Lab) -> None:
     c1, c2, c3 = lab.containers
@@ -87,7 +82,7 @@ async def test_a_peer_is_removed_and_added_again(lab: Lab) -> None:
             _reload(host, peers_file([h1, h2]))
         await until(lambda: _has_neighbours(h1, h2), "the removed peer is disconnected")
         # The removed peer still lists this host, and dials it.
-        await until(lambda: _has_logged(h1, "peer refused"), "it is refused")
+        await until_logged(h1, "peer refused")
         await until(lambda: _has_neighbours(h3), "it has no neighbour")
         assert (await c1.ping(c3, count=2, wait_s=0.3)).received == 0
         assert (await c3.ping(c1, count=2, wait_s=0.3)).received == 0
@@ -104,7 +99,7 @@ async def test_a_removed_peer_does_not_return_after_a_crash(lab: Lab) -> None:
     h1, h2, h3 = lab.hosts
     await h1.kill_weft()
     await h1.start_weft("--static", h1.write_peers(peers_file([h1, h2])))
-    await until(lambda: _has_logged(h1, f'addr={h3.address} reason="{REFUSAL}'), "the refusal")
+    await until_logged(h1, f'addr={h3.address} reason="{REFUSAL}')
     assert (await h1.weft_status("targets")).split() == [h2.address]
     await h3.kill_weft()
     await h3.start_weft("--static", h3.write_peers(peers_file(lab.hosts)))
@@ -141,7 +136,7 @@ async def test_an_invalid_file_is_refused(lab: Lab) -> None:
         for text, complaint in invalid.items():
             logged = len(h1.weft.stderr())
             _reload(h1, text)
-            await until(lambda part=complaint, at=logged: _has_logged(h1, part, at), complaint)
+            await until_logged(h1, complaint, logged)
             assert (await c1.ping(c3)).lost == 0
     assert ping.missing == []
     assert await _has_neighbours(h1, h2, h3)
@@ -222,7 +217,7 @@ async def test_a_host_dials_from_its_address_in_the_file() -> None:
             host.ip(f"addr add 10.99.0.10{host.index}/24 dev {host.uplink}")
             _drop_option(host, "--host")
         await start_listed(lab, text)
-        assert not any(_has_logged(host, REFUSAL) for host in lab.hosts)
+        assert not any(REFUSAL in host.weft.stderr() for host in lab.hosts)
 
 
 async def test_containers_are_attached_and_get_addresses(tmp_path: Path) -> None:

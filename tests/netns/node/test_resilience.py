@@ -24,6 +24,7 @@ from tests.netns.support import (
     netns,
     received_bytes,
     send,
+    until_logged,
 )
 from tests.waiting import until
 from weftnet.lab import cgroups
@@ -237,7 +238,7 @@ async def test_a_damaged_bridge_is_repaired_and_counted(shared_lab: Lab, damage:
     assert ping.longest_gap_s < ROUTER_BACK_S
     assert await _repairs(host) > repairs
     assert [attachment(container) for container in shared_lab.containers] == before
-    assert "bridge repaired" in host.weft.stderr()[logged:]
+    await until_logged(host, "bridge repaired", logged)
     # Both directions work, and super-frames too: offloads are set on a port made anew.
     assert (await other.ping(one)).lost == 0
     assert (await one.iperf(other)).gbps > 0.05
