@@ -5,6 +5,8 @@ Ref: docs/operate/monitoring.md#logs.
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+
 import anyio
 import pytest
 
@@ -23,6 +25,10 @@ IDLE_S = 7.0
 def lines(host: Host) -> list[str]:
     assert host.weft is not None
     return host.weft.stderr().splitlines()
+
+
+def time_of(line: str) -> datetime:
+    return datetime.fromisoformat(line.split(maxsplit=1)[0])
 
 
 @pytest.mark.daily
@@ -45,9 +51,10 @@ async def test_a_join_logs_few_lines_with_nicknames_and_an_idle_node_none(
         await lab.converged(overlay="sleeve" if password else "fastdp")
         await lab.wait_connected()
 
-        before = list(map(lines, lab.hosts))
+        idle_since = datetime.now(UTC)
         await anyio.sleep(IDLE_S)
-        assert list(map(lines, lab.hosts)) == before
+        before = list(map(lines, lab.hosts))
+        assert not [line for log in before for line in log if time_of(line) > idle_since]
         assert sum("dial failed" in line for line in lines(first)) == 1
 
         await second.stop_weft()
