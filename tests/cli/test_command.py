@@ -28,6 +28,7 @@ from weftnet.router.settings import parse
         (["control", "--log-level", "loud"], "--log-level: 'loud' is not one of debug, info"),
         (["control", "--log-format", "xml"], "--log-format: 'xml' is not one of kv, json"),
         (
+            # Control stores its error next to its socket, and cannot create this directory.
             ["control", "--static", "/nonexistent/peers.toml", "--control-socket", "/dev/null/s"],
             "--static: /nonexistent/peers.toml: cannot be read: No such file",
         ),

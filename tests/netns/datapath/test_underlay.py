@@ -123,7 +123,7 @@ async def test_mesh(stream_tool: Path) -> None:
         await lab.start_weft("--no-fastdp")
         await lab.converged()
         # The mesh began as a star. Floods follow that tree too, until its routes are no longer
-        # held. That ends on a whole second, and a busy router is late.
+        # held. A hold is rounded up to a whole second, and a busy router may end it late.
         await anyio.sleep(HOLD_S + 2)
         captured = await _record(lab, stream_tool)
         _assert_conforms(captured)

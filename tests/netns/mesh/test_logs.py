@@ -53,13 +53,13 @@ async def test_a_join_logs_few_lines_with_nicknames_and_an_idle_node_none(
 
         idle_since = datetime.now(UTC)
         await anyio.sleep(IDLE_S)
-        before = list(map(lines, lab.hosts))
-        assert not [line for log in before for line in log if time_of(line) > idle_since]
+        logs = list(map(lines, lab.hosts))
+        assert not [line for log in logs for line in log if time_of(line) > idle_since]
         assert sum("dial failed" in line for line in lines(first)) == 1
 
         await second.stop_weft()
         await until(lambda: "connection gone" in "".join(lines(first)), "the leave is logged")
-        joined = [line for line in before[0] if second.peer_name in line]
+        joined = [line for line in logs[0] if second.peer_name in line]
         assert len(joined) == (1 if password else 2), joined
         log = "\n".join(lines(first))
         assert log.count(second.peer_name) == log.count(f"{second.peer_name}({second.name})")
