@@ -19,7 +19,6 @@ import math
 import signal
 import sys
 import time
-from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -514,10 +513,10 @@ def _check_cold_start(settings: RouterOptions) -> None:
         check_access(PORT)
 
 
-def main(argv: Sequence[str] | None = None) -> int:
-    """Run the router process and return its exit code."""
+def main(encoded: str) -> int:
+    """Run the router process with the options in this JSON, and return its exit code."""
     try:
-        settings = parse(sys.argv[1:] if argv is None else argv)
+        settings = parse(encoded)
         setup(settings.log_level, settings.log_format)
         if is_standby():
             _check_cold_start(settings)

@@ -5,17 +5,13 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
 from tests.control.processes import PEERS, ROOT, weft
 from weftnet.base.version import described
-from weftnet.cli.processes import router_argv
 from weftnet.control.run_lock import RunLock
-from weftnet.options.node import RouterOptions
-from weftnet.router.settings import parse
 
 
 @pytest.mark.slow
@@ -136,19 +132,6 @@ def test_a_bad_peers_file_ends_launch_before_the_router(tmp_path: Path) -> None:
     assert not (tmp_path / "r").exists()
 
 
-def test_router_command_line() -> None:
-    options = RouterOptions(control_socket=Path("/r"), log_level="info", mtu="-5")
-    argv = router_argv(options)
-    assert "--adopt" not in argv
-    assert "--adopt" in router_argv(replace(options, adopt=True))
-    assert argv[:4] == [sys.executable, "-P", "-m", "weftnet.router"]
-    assert set(argv[4:]) >= {
-        *("--control-socket=/r", "--host=", "--log-format=kv", "--log-level=info", "--mtu=-5"),
-        *("--port=6783", "--weave-bridge=weave"),
-    }
-    assert parse([each for each in argv[4:] if each != "--mtu=-5"]) == replace(options, mtu=None)
-
-
 def test_the_working_directory_is_not_imported(tmp_path: Path) -> None:
     for package in ("control", "router", "base"):
         (tmp_path / package).mkdir()
@@ -203,7 +186,7 @@ def test_an_interrupt_during_startup_prints_no_traceback(program: str) -> None:
 @pytest.mark.parametrize(
     ("words", "expected"),
     [
-        (["router", "--mtu", "1410"], "-P -m weftnet.router --weave-bridge=weave "),
+        (["router", "--mtu", "1410"], '-P -m weftnet.router {"bridge":"weave",'),
         (
             ["demo", "--nodes", "5", "--json"],
             "-P -m weftnet.lab.demo --nodes=5 --topology=mesh --seconds=1 --json\n",

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
+import httpx
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.control.processes import weft
+from tests.control.processes import Running, control_arguments, weft
+from tests.mesh.loopback import free_port
 from weftnet.base.errors import ConfigError
-from weftnet.cli.launch.control import run_supervised
 from weftnet.cli.legacy import IGNORED, REJECTED, strip_legacy
 
 
@@ -120,7 +123,13 @@ def test_on_the_command_line(tmp_path: object) -> None:
     assert len(done.stdout) == 18
 
 
-def test_control_starts_with_the_options_of_a_supervisor_of_0_6_0() -> None:
-    """The values are checked only after all names, so this error shows that the flag has passed."""
-    with pytest.raises(ConfigError, match=r"^--flood-limit"):
-        run_supervised(["--no-multicast-snooping", "--flood-limit=-1"])
+@pytest.mark.slow
+def test_control_starts_with_the_words_of_a_supervisor_of_0_6_0(tmp_path: Path) -> None:
+    """That supervisor passes every option, so its --http-addr must not open the API for changes."""
+    address = f"127.0.0.1:{free_port()}"
+    argv = ["-m", "weftnet.cli", *control_arguments(tmp_path), "--no-multicast-snooping"]
+    argv += [f"--control-socket={tmp_path}/router.sock", f"--http-addr={address}", "--no-dns"]
+    with Running(tmp_path, argv, WEFT_SUPERVISED="1") as control:
+        control.until_notified("READY=1")
+        response = httpx.post(f"http://{address}/forget", data={"peer": "a"}, trust_env=False)
+        assert response.status_code == 403

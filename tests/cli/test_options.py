@@ -1,4 +1,4 @@
-"""Tests of declared options: parsing by typer and the router, and conversion back to arguments."""
+"""Tests of declared options: their parsing, and their way to control and the router."""
 
 from __future__ import annotations
 
@@ -9,12 +9,14 @@ from typing import get_args
 import pytest
 import typer
 
+from tests.control.processes import Running
+from weftnet.base.standby import UNREADY
+from weftnet.cli.launch.arguments import command_line
 from weftnet.cli.options import takes
 from weftnet.cli.processes import control_argv, router_argv
-from weftnet.options.declaration import Option, declared
+from weftnet.options.declaration import Option, declared, words_by_field
+from weftnet.options.groups import decode
 from weftnet.options.node import ControlOptions, LaunchOptions, RouterOptions
-from weftnet.options.parsing import parse_options
-from weftnet.router.settings import parse
 
 
 def _parsed[R](record: type[R], argv: list[str]) -> R:
@@ -58,25 +60,33 @@ def test_every_option_is_given() -> None:
 
 
 @pytest.mark.parametrize("options", [GIVEN, PLAIN], ids=["given", "defaults"])
+def test_words_mean_their_options(options: LaunchOptions) -> None:
+    assert _parsed(LaunchOptions, command_line(words_by_field(options, LaunchOptions))) == options
+
+
+@pytest.mark.parametrize("options", [GIVEN, PLAIN], ids=["given", "defaults"])
 def test_options_of_launch_reach_control_and_router(options: LaunchOptions) -> None:
-    passed = _parsed(ControlOptions, control_argv(options)[5:])
-    for field in dataclasses.fields(ControlOptions):
-        assert getattr(passed, field.name) == getattr(options, field.name), field.name
-    assert parse_options(ControlOptions, "weft control", control_argv(options)[5:]) == passed
-    router = _parsed(RouterOptions, router_argv(options)[4:])
-    for field in dataclasses.fields(RouterOptions):
-        assert getattr(router, field.name) == getattr(options, field.name), field.name
-    assert parse(router_argv(options)[4:]) == router
+    for group, argv in ((ControlOptions, control_argv), (RouterOptions, router_argv)):
+        passed = decode(argv(options)[-1], group)
+        assert vars(passed) == {name: getattr(options, name) for name in declared(group)}
+        assert "secret" not in " ".join(argv(options))
     assert "secret" not in repr(options)
-    assert "secret" not in " ".join(control_argv(options) + router_argv(options))
 
 
-def test_the_shape_of_a_command_line() -> None:
-    plain = control_argv(PLAIN)
-    assert not [word for word in plain if word == "--" or word.startswith("--name=")]
-    more = dataclasses.replace(
-        PLAIN, peers=["-x"], name="-5", resume=True, allow_overlap=["a", "b"]
-    )
-    assert [word for word in control_argv(more) if word not in plain] == [
-        *("--name=-5", "--resume", "--allow-overlap=a", "--allow-overlap=b", "--", "-x"),
-    ]
+def test_a_path_need_not_be_utf_8() -> None:
+    options = ControlOptions(password_file=Path("/caf\udce9"))
+    assert decode(control_argv(options)[-1], ControlOptions) == options
+
+
+def test_the_options_of_another_release_are_understood() -> None:
+    assert decode('{"port":7000,"retired":true}', RouterOptions) == RouterOptions(port=7000)
+
+
+@pytest.mark.slow
+def test_control_sends_a_refusal_to_its_supervisor(tmp_path: Path) -> None:
+    options = ControlOptions(control_socket=tmp_path / "router.sock", adopt_db="x")
+    with Running(tmp_path, control_argv(options)[1:]) as control:
+        assert control.wait() == 1
+        refusal = control.stderr.removeprefix("weft: ").strip()
+        assert refusal.startswith("--adopt-db: ")
+        assert control.notified(f"{UNREADY}={refusal}") == 1

@@ -34,10 +34,10 @@ from weftnet.contract.ipc import (
     decode_for_control,
     encode,
 )
+from weftnet.options.node import RouterOptions
 from weftnet.router import control_link
 from weftnet.router.control_link import BACKLOG_MAX, ControlLink
 from weftnet.router.daemon import Router
-from weftnet.router.settings import parse
 
 pytestmark = pytest.mark.anyio
 
@@ -322,9 +322,7 @@ async def test_a_control_that_is_not_there_is_never_waited_for_long(
 @asynccontextmanager
 async def routing(path: Path) -> AsyncIterator[None]:
     """A router that waits for its first snapshot, having touched nothing."""
-    settings = parse(
-        [f"--control-socket={path}", "--host=127.0.0.1", f"--port={free_port()}", "--bufsz=1"]
-    )
+    settings = RouterOptions(control_socket=path, host="127.0.0.1", port=free_port(), bufsz=1)
     router = Router(settings)
     async with anyio.create_task_group() as tasks:
         tasks.start_soon(router.run)

@@ -36,7 +36,6 @@ from weftnet.router.handover import (
     take_over,
     wait_for_successor,
 )
-from weftnet.router.settings import parse
 
 pytestmark = pytest.mark.anyio
 KEY = bytes(range(32))
@@ -57,8 +56,8 @@ class NoLives:
         return None
 
 
-def settings_in(directory: Path, *more: str) -> RouterOptions:
-    return parse(["--control-socket", str(directory / "router.sock"), *more])
+def settings_in(directory: Path, port: int = 6783) -> RouterOptions:
+    return RouterOptions(control_socket=directory / "router.sock", port=port)
 
 
 def data(snapshot: Snapshot) -> HandoverData:
@@ -159,7 +158,7 @@ async def test_state_and_descriptors_arrive(tmp_path: Path) -> None:
 
 
 async def test_a_router_for_another_port_gets_no_state(tmp_path: Path) -> None:
-    other = settings_in(tmp_path, "--port", "7000")
+    other = settings_in(tmp_path, port=7000)
     assert await hand_over(settings_in(tmp_path), other, data(SNAPSHOT)) is None
 
 

@@ -2,12 +2,28 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
+
 import pytest
 
+from tests.control.processes import ROOT
 from weftnet.base.errors import ConfigError
+from weftnet.cli.launch.arguments import options_of
+from weftnet.cli.launch.arguments import parse as parse_words
+from weftnet.cli.processes import router_argv
 from weftnet.options.node import MTU_AUTO, RouterOptions
 from weftnet.router import daemon
-from weftnet.router.settings import parse
+from weftnet.router import settings as router_settings
+
+
+def encoded(words: list[str]) -> str:
+    """Return the argument that the supervisor passes to the router for these words."""
+    return router_argv(options_of(parse_words(words)))[-1]
+
+
+def parse(words: list[str]) -> RouterOptions:
+    return router_settings.parse(encoded(words))
 
 
 def test_defaults() -> None:
@@ -69,22 +85,23 @@ BAD = {
 @pytest.mark.parametrize(
     ("option", "value"), [(option, value) for option, values in BAD.items() for value in values]
 )
-def test_a_bad_value_is_one_line_that_names_the_option(
-    option: str, value: str, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_bad_value_is_one_line_that_names_the_option(option: str, value: str) -> None:
     with pytest.raises(ConfigError, match=option) as err:
         parse([f"{option}={value}"])
     assert "\n" not in str(err.value)
-    assert daemon.main([f"{option}={value}"]) == 1
-    out, line = capsys.readouterr()
-    assert out == ""
-    assert line == f"weft: {err.value}\n"
 
 
-@pytest.mark.parametrize("argv", [["--no-such-option"], ["positional"], ["--port"]])
-def test_unknown_options_are_refused(argv: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    assert daemon.main(argv) == 1
-    assert capsys.readouterr().err.count("\n") == 1
+def test_the_router_refuses_in_one_line(capsys: pytest.CaptureFixture[str]) -> None:
+    assert daemon.main(encoded(["--mtu=575"])) == 1
+    assert capsys.readouterr() == ("", "weft: --mtu: 575 is not between 576 and 65535\n")
+
+
+def test_the_router_takes_the_words_of_a_supervisor_of_0_6_0() -> None:
+    """Only the router itself checks the MTU, so this error shows that the words have reached it."""
+    argv = [sys.executable, "-m", "weftnet.router", "--host=", "--port=7000", "--mtu=575"]
+    done = subprocess.run(argv, cwd=ROOT, capture_output=True, text=True, timeout=30, check=False)
+    assert done.stderr == "weft: --mtu: 575 is not between 576 and 65535\n"
+    assert done.returncode == 1
 
 
 def test_settings_do_not_change() -> None:

@@ -9,8 +9,6 @@ import os
 import signal
 import sys
 
-#: The supervisor sets this variable for control, which then parses its options without typer.
-SUPERVISED = "WEFT_SUPERVISED"
 _NODE_COMMANDS = frozenset(("launch", "control", "docker-node", "kube-node", "kube-spare"))
 
 
@@ -46,11 +44,13 @@ def main() -> int:
             from weftnet.base.stderr import queue_stderr
 
             queue_stderr()
-        if os.environ.pop(SUPERVISED, "") and sys.argv[1:2] == ["control"]:
+        if sys.argv[1:2] == ["control"]:
             with importing():
                 from weftnet.cli.errors import reporting_errors
                 from weftnet.cli.launch.control import run_supervised
-            return reporting_errors(lambda: run_supervised(sys.argv[2:]))
+                from weftnet.options.groups import is_encoded
+            if is_encoded(sys.argv[2:]):
+                return reporting_errors(lambda: run_supervised(sys.argv[2]))
         with importing():
             from weftnet.cli.main import main as run
         return run()

@@ -13,37 +13,28 @@ from dataclasses import replace
 from typing import NoReturn
 
 from weftnet.base.importing import with_our_code
-from weftnet.options.declaration import words_by_field
+from weftnet.options.groups import encode
 from weftnet.options.node import ControlOptions, RouterOptions
 
 
 def router_argv(options: RouterOptions) -> list[str]:
     """Return the command line of the router."""
-    return [sys.executable, "-P", "-m", "weftnet.router", *_arguments(options, RouterOptions)]
+    return [sys.executable, "-P", "-m", "weftnet.router", encode(options, RouterOptions)]
 
 
 def control_argv(options: ControlOptions) -> list[str]:
     """Return the command line of control."""
-    return [
-        *(sys.executable, "-P", "-m", "weftnet.cli", "control"),
-        *_arguments(options, ControlOptions),
-    ]
+    return [sys.executable, "-P", "-m", "weftnet.cli", "control", encode(options, ControlOptions)]
 
 
 def with_named_addresses(options: ControlOptions, given: Container[str]) -> ControlOptions:
     """Let the API's TCP addresses take changes if ``--http-addr`` is among the ``given`` fields."""
     from weftnet.api.http_addr import mark_named
 
-    if "http_addr" not in given:
+    # The supervisor of 0.6.0 sets this variable, and passes even the default of --http-addr.
+    if "http_addr" not in given or "WEFT_SUPERVISED" in os.environ:
         return options
     return replace(options, http_addr=mark_named(options.http_addr))
-
-
-def _arguments(options: object, group: type) -> list[str]:
-    words = words_by_field(options, group)
-    peers = words.pop("peers", [])
-    given = [word for each in words.values() for word in each]
-    return [*given, "--", *peers] if peers else given
 
 
 def replace_process(argv: Sequence[str]) -> NoReturn:

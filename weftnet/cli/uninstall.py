@@ -22,8 +22,8 @@ from weftnet.cli import pod
 from weftnet.cli.commands.cni import DEFAULT_CONFIG_DIR
 from weftnet.cli.commands.stop import control_pid, node_pid, stop
 from weftnet.cli.launch import service
+from weftnet.cli.launch.arguments import options_of, parse
 from weftnet.cli.launch.stored import Stored
-from weftnet.cli.legacy import strip_legacy
 from weftnet.cli.removal import Removal
 from weftnet.cli.terminal import notify
 from weftnet.cni import install
@@ -31,7 +31,6 @@ from weftnet.control.reset import Keep
 from weftnet.control.run_lock import STANDBY_NAME, RunLock
 from weftnet.linux.devices import PORT
 from weftnet.options.node import LaunchOptions
-from weftnet.options.parsing import parse_options
 from weftnet.state.installation import CONTAINER, own_installation, stored_installation
 
 #: The programs of the installations whose units systemd finds by itself.
@@ -92,8 +91,7 @@ def uninstall() -> bool:
 def _stored_options() -> LaunchOptions:
     """Return the options of the host's service, which may name other paths than the usual ones."""
     try:
-        arguments, _ = strip_legacy(Stored().file.arguments)
-        return parse_options(LaunchOptions, "weft launch", arguments)
+        return options_of(parse(Stored().file.arguments))
     except ConfigError:
         return LaunchOptions()
 

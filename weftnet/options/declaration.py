@@ -1,6 +1,6 @@
 """Defines :class:`Option`, the declaration of one option or environment variable.
 
-The parsers, the variables of a pod, the reference pages and the Helm chart are all derived
+The parser, the variables of a pod, the reference pages and the Helm chart are all derived
 from these declarations. The "words" of an option are its arguments on a command line, such
 as ``["--port=6783"]``.
 

@@ -10,7 +10,7 @@ import contextlib
 import logging
 import os
 import time
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Container, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
@@ -20,14 +20,15 @@ from weftnet.base import log, pinned_files
 from weftnet.base.errors import ConfigError, StartRefusedError, WeftError
 from weftnet.base.importing import importing
 from weftnet.base.sdnotify import Notifier, watchdog_interval_s
-from weftnet.base.standby import is_standby, wait_for_activation
+from weftnet.base.standby import is_standby, report_unready, wait_for_activation
 from weftnet.base.watchdog import log_stacks_on_hang
-from weftnet.cli.legacy import strip_legacy, variable_warnings
+from weftnet.cli.legacy import variable_warnings
 from weftnet.control.restarts import RestartLog
 from weftnet.linux.lock_holder import holder_of
 from weftnet.linux.settings import neighbours
 from weftnet.linux.unix_sockets import is_listening
 from weftnet.options import shared
+from weftnet.options.groups import decode
 from weftnet.options.node import ControlOptions
 from weftnet.options.settings import LAUNCHED_WITH
 from weftnet.state.key_files import KeyFiles
@@ -43,12 +44,9 @@ _POLL_S: Final = 0.02
 logger = logging.getLogger(__name__)
 
 
-def run_supervised(arguments: Sequence[str]) -> None:
-    """Run control with the supervisor's arguments. Raises WeftError if control cannot start."""
-    from weftnet.options.parsing import parse_options
-
-    # If an upgrade fails, the previous release's supervisor starts this control with its options.
-    options = parse_options(ControlOptions, "weft control", strip_legacy(arguments)[0])
+def run_supervised(encoded: str) -> None:
+    """Run control with the supervisor's JSON. Raises WeftError if control cannot start."""
+    options = decode(encoded, ControlOptions)
     log.setup(options.log_level, options.log_format)
     run_control(options)
 
@@ -59,6 +57,7 @@ def run_control(options: ControlOptions) -> None:
         _run_control(options)
     except WeftError as err:
         RestartLog(options.control_socket).set_error("control", str(err))
+        report_unready(Notifier(), str(err))
         raise
 
 

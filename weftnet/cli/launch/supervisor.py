@@ -59,7 +59,6 @@ from weftnet.base.sdnotify import MANAGER, Notifier, NotifyReceiver, turn_to_man
 from weftnet.base.standby import EARLY, PREPARED, REPLACES, STEP_ASIDE, SUCCESSOR, UNREADY
 from weftnet.base.timer_scale import scaled
 from weftnet.base.watchdog import keeping_alive, log_stacks_on_hang
-from weftnet.cli.entry import SUPERVISED
 from weftnet.cli.errors import EXIT_USER_ERROR
 from weftnet.cli.launch.child import Child
 from weftnet.cli.launch.ready_file import ReadyFile
@@ -244,7 +243,6 @@ class Supervisor:
     async def _run_children(self, environ: Mapping[str, str]) -> None:
         # the router gets session keys from control and does not need the password
         public = {key: value for key, value in environ.items() if key not in _CONTROL_ONLY}
-        environ = {**environ, SUPERVISED: "1"}
         if self._lock is not None and self._lock.is_taken():
             self._control.prepared = await self._start(self._control, environ, SUCCESSOR)
             self._router.prepared = await self._start(self._router, public, SUCCESSOR)
