@@ -23,7 +23,7 @@ def check_of(path: Path) -> SettingsCheck:
         ('# saved again\r\nWEAVE_PASSWORD=hush\r\nWEFT_ARGS="h2 --mtu 1400"\r\n', ""),
         ('WEAVE_PASSWORD=hush2\nWEFT_ARGS="h2 --mtu 1400"', "running node in: WEAVE_PASSWORD;"),
         (None, "running node in: --mtu, peers, WEAVE_PASSWORD;"),
-        ("WEAVE_PASSWORD=hush\nWEFT_ARG=h2", "next start will fail"),
+        ("WEAVE_PASSWORD=hush\nWEFT_ARGS: h2", "next start will fail"),
     ],
 )
 async def test_the_file_is_compared(tmp_path: Path, content: str | None, text: str) -> None:

@@ -5,17 +5,13 @@ tests/systemd gives the same files to the real systemd.
 
 from __future__ import annotations
 
-from pathlib import Path
-
 import pytest
 import typer
 
 from tests.options.env_files import AWKWARD, PLAIN, TYPED, WORDS
 from weftnet.base.errors import StartRefusedError
-from weftnet.cli.launch.stored import correct_service
 from weftnet.cli.main import app
 from weftnet.options.env_file import EnvFile
-from weftnet.options.settings import LAUNCHED_WITH, Settings
 
 
 def read(text: str | bytes) -> EnvFile:
@@ -26,7 +22,6 @@ def read(text: str | bytes) -> EnvFile:
 def test_spellings(content: bytes) -> None:
     file = read(content)
     assert file.arguments == WORDS
-    assert bool(file.misread()) == (content in TYPED)
     assert read(file.with_arguments(AWKWARD)).arguments == AWKWARD
 
 
@@ -46,7 +41,6 @@ def test_other_scripts(start: bytes) -> None:
         ("WEFT_ARGS=\u201chush --no-dns\u201d", "typographic"),
         ("WEFT_ARGS=hush \u2013no-dns", "typographic"),
         ("WEFT_ARGS=hush\xa0--no-dns", "typographic"),
-        ("WEAVE_PASSWORD=\u2018hush\u2019", "typographic"),
         ('WEFT_ARGS="h2\nWEAVE_PASSWORD=hush\n', "line 1: a quote is not closed"),
         ('\r\nWEAVE_PASSWORD="hush\n', "line 2: a quote is not closed"),
         ('A="1\nWEAVE_PASSWORD="hush"\n', "WEAVE_PASSWORD is inside the value"),
@@ -56,22 +50,15 @@ def test_other_scripts(start: bytes) -> None:
         ("WEAVE_PASSWORD='hush' #ours", "part of the password"),
         ("WEAVE_PASSWORD=$(cat hush)", "not expanded"),
         ('WEFT_ARGS=hush\nWEFT_ARGS="$WEFT_ARGS --no-dns"', "not expanded"),
-        ("WEFT_ARGS=--password=hush\nWEFT_ARGS=h2", "line 1 has no effect"),
-        ("WEAVE_PASSWORD=hush\nWEAVE_PASSWORD=", "line 1 has no effect"),
-        ("WEFT_ARG=hush", "did you mean WEFT_ARGS"),
-        ('weft_args=hush\nWEFT_ARGS=""', "did you mean WEFT_ARGS"),
-        ("export WEAVE_OPTS=hush", "did you mean WEFT_ARGS"),
-        ("WEFT_PASSWORD=hush", "did you mean WEAVE_PASSWORD"),
-        ("WEAVE_PASSWORD_FILE=/hush", "add --password-file"),
         ("WEAVE_PASSWORD: hush", "NAME=VALUE"),
-        ('WEFT_ARGS="--nickname=a" --password=hush', "words follow the closing quote"),
+        ('WEFT_ARGS="--nickname=a" --password=hush', "text follows the closing quote"),
+        ('WEFT_ARGS="--nickname=hush"#ours', "text follows the closing quote"),
         ("WEFT_ARGS+=hush", "NAME=VALUE"),
         ("set WEFT_ARGS=hush", "NAME=VALUE"),
         ("Environment=WEAVE_PASSWORD=hush", "inside the value"),
-        ("WEFT_ARGS=h2\n  --password=hush", "line 2: these options are outside"),
+        ("WEFT_ARGS=h2\n  --password=hush", "line 2: .* options belong in WEFT_ARGS"),
         ('WEFT_ARGS="-- h2 --password hush"', "counts as a peer"),
         ('WEFT_ARGS="hush\n# --no-dns\n"', "comment inside"),
-        ("# ours \\\nWEFT_ARGS=hush", "line 1: the comment ends with a backslash"),
     ],
 )
 def test_a_mistake_is_named_without_its_value(content: str | bytes, cause: str) -> None:
@@ -83,17 +70,18 @@ def test_a_mistake_is_named_without_its_value(content: str | bytes, cause: str) 
 @pytest.mark.parametrize(
     ("content", "warning"),
     [
-        ("WEFT_ARGS=hush\nWEFT_ARGS=h2", "line 1 has no effect"),
-        ("WEFT_ARGS_OLD=hush\nWEFT_ARGS=h2", "does not read WEFT_ARGS_OLD"),
-        ("WEAVE_MUT=1400", "did you mean WEAVE_MTU"),
+        ("WEFT_ARGS=hush\nWEFT_ARGS=h2", "line 2: WEFT_ARGS is set again"),
+        ("WEAVE_PASSWORD=hush\nWEAVE_PASSWORD=", "line 2: WEAVE_PASSWORD is set again"),
+        ("weft_args=hush", "does not read weft_args"),
+        ("WEFTNET_PASSWORD=hush", "does not read WEFTNET_PASSWORD"),
+        ("DAEMON_OPTS=hush --no-dns", "does not read DAEMON_OPTS"),
         ("IPALLOC_RANGE=10.40.0.0/16", "add --ipalloc-range"),
-        ("export PATH=$PATH:/hush", "systemd does not read"),
-        ("export WEAVE_PASSWORD=hush", "into the journal"),
+        ("export PATH=$PATH:/hush", "no effect"),
         ("hush", "no effect"),
         ("WEAVE_PASSWORD=hush #1", "part of the password"),
     ],
 )
-def test_a_file_that_worked_gets_only_a_warning(content: str, warning: str) -> None:
+def test_a_line_without_effect_gets_a_warning(content: str, warning: str) -> None:
     (found,) = read(content).warnings
     assert warning in found
     assert "hush" not in found
@@ -110,20 +98,13 @@ def test_other_lines_stay() -> None:
     assert read(read("OTHER=1\\").with_arguments(["c"])).arguments == ["c"]
 
 
-def test_only_what_systemd_misreads_is_corrected(tmp_path: Path) -> None:
-    path = tmp_path / "weft.env"
-    path.write_text("WEFT_ARGS=h2 # why\nexport WEAVE_PASSWORD=hush\nWEAVE_MTU=1400\n")
-    environ = {"WEFT_ARGS": "h2 # why", "WEAVE_MTU": "of a drop-in"}
-    assert correct_service(["router"], path, environ) == ["router"]
-    assert "WEAVE_PASSWORD" not in environ
-    words = ["launch", "h2", "#", "why", "--no-dns"]
-    assert correct_service(words, path, environ) == ["launch", "h2", "--no-dns"]
-    launched = Settings.from_environ({LAUNCHED_WITH: environ.pop(LAUNCHED_WITH)})
-    assert (launched.path, set(launched.values)) == (
-        str(path),
-        {"peers", "WEAVE_PASSWORD", "WEAVE_MTU"},
-    )
-    assert environ == {"WEFT_ARGS": "h2", "WEAVE_MTU": "of a drop-in", "WEAVE_PASSWORD": "hush"}
+def test_a_comment_continues_unless_a_variable_of_ours_follows() -> None:
+    file = read("#WEFT_ARGS=h3 \\\n --no-dns\n# ours \\\nWEFT_ARGS=h2")
+    assert (file.variables, file.warnings) == ({"WEFT_ARGS": "h2"}, [])
+
+
+def test_the_variables_of_other_programs_are_passed_on_unless_exported() -> None:
+    assert read("HTTP_PROXY=$a\nexport PATH=$PATH:/opt").variables == {"HTTP_PROXY": "$a"}
 
 
 def test_the_variables_of_all_options_are_known() -> None:

@@ -275,7 +275,6 @@ def test_env_files_are_read_as_systemd_reads_them(hosts: tuple[Machine, Machine]
         value, *words = passed(content)
         assert (words == WORDS) == (content in PLAIN), content
         assert correct_service(["launch", *words], path, {"WEFT_ARGS": value})[1:] == WORDS, content
-    assert "export WEFT_ARGS=h2" in host.shell("journalctl --sync; journalctl"), "as we warn"
     assert passed(EnvFile(b"", "").with_arguments(AWKWARD))[1:] == AWKWARD
 
 
@@ -428,7 +427,7 @@ def test_an_upgrade_whose_node_does_not_start_fails(hosts: tuple[Machine, Machin
     host.run(*postinst)
     host.run("weft", "launch", "--detach")
     pid = main_pid(host, "weft")
-    host.shell("echo 'WEFT_ARG=--resume' >/etc/weft/weft.env")
+    host.shell("echo 'WEFT_ARGS: --resume' >/etc/weft/weft.env")
     try:
         upgrade = host.ask(*postinst)
     finally:

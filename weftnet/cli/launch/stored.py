@@ -351,7 +351,7 @@ def correct_service(words: list[str], path: Path, environ: MutableMapping[str, s
     else:
         for line in file.warnings:
             notify(f"{service.WARNING}{line}")
-        misread, variables = file.misread(), file.variables
+        misread, variables = file.variables, file.variables
         if words[:1] == ["router"]:
             misread = {k: v for k, v in misread.items() if k not in (ARGS, *SECRETS)}
         if environ.pop(STAGED, ""):
