@@ -18,7 +18,7 @@ import logging
 import os
 import socket
 from collections.abc import Callable
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
@@ -37,6 +37,7 @@ from weftnet.base.log import kv
 from weftnet.base.readiness import wait_readable
 from weftnet.base.reconciler import keep_running
 from weftnet.base.threads import run_in_thread
+from weftnet.base.trigger import Trigger
 from weftnet.cni.call_order import CallOrder, CallTimer
 from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.dispatch import Admission, Dispatcher, Precondition
@@ -69,7 +70,7 @@ from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.path_watch import PathWatch
 from weftnet.host.service import HostService
 from weftnet.linux import open_files
-from weftnet.linux.unix_sockets import listen_unix
+from weftnet.linux.unix_sockets import UnixListener, listen_unix
 
 log = logging.getLogger(__name__)
 
@@ -82,6 +83,8 @@ _CALLS_MAX: Final = 1024
 #: calls use at most half of the descriptors that are budgeted for attachments.
 _FILES_PER_CALL: Final = 2 * 3
 _ACCEPT_PAUSE_S: Final = 1.0
+#: The time that calls in progress get to finish when control stops.
+_GRACE_S: Final = 1.0
 _RETRY_FIRST_S: Final = 5.0
 _RETRY_MAX_S: Final = 60.0
 #: The longest time for which the node's start waits for pending releases, which are the DELs that
@@ -155,7 +158,6 @@ class CniService:
     ) -> None:
         self._named = named
         for_cni, for_podman = (None, None) if named is None else (named.cni, named.podman)
-        self._held = ExitStack()
         files, locks = attachments.host.files, KeyedLocks()
         pods = sandboxes(partial(query_sandboxes, files.path))
         orphans = Orphans(settings.state, liveness, files, pods, locks.is_held)
@@ -193,26 +195,36 @@ class CniService:
         )
         self._server = CniServer(self._front, CallOrder(attachments.delays), served)
         self._path = settings.socket
-        self._socket: socket.socket | None = None
+        self._listener: UnixListener | None = None
         with suppress(ConfigError):  # run() tries again
             self._listen()
 
     def _listen(self) -> socket.socket:
-        if self._socket is None:
-            listener = listen_unix(self._path, 0o600, "--control-socket", "control")
-            self._held.callback(listener.remove)
-            self._socket = self._held.enter_context(listener.socket)
-        return self._socket
+        if self._listener is None:
+            self._listener = listen_unix(self._path, 0o600, "--control-socket", "control")
+        return self._listener.socket
+
+    async def drain(self) -> None:
+        """Remove the socket's file, and wait briefly for the calls in progress.
+
+        The stub repeats a call that takes longer, once the next control process listens.
+        """
+        if self._listener is not None:
+            self._listener.remove()
+        with anyio.move_on_after(_GRACE_S):
+            await self._server.until_idle()
 
     def close(self) -> None:
         """Close and remove the socket; attachments stay."""
-        self._held.close()
+        if self._listener is not None:
+            self._listener.remove()
+            self._listener.socket.close()
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled; try the pending releases before the first call."""
         async with anyio.create_task_group() as tasks:
             drained = anyio.Event()
-            tasks.start_soon(keep_running, "run pending releases", partial(self._drain, drained))
+            tasks.start_soon(keep_running, "run pending releases", partial(self._release, drained))
             with anyio.move_on_after(_FIRST_DRAIN_S):
                 await drained.wait()
             if self._named is not None:
@@ -221,7 +233,7 @@ class CniService:
             tasks.start_soon(keep_running, "serve CNI calls", lambda: server.serve(self._listen()))
             task_status.started()
 
-    async def _drain(self, drained: anyio.Event) -> None:
+    async def _release(self, drained: anyio.Event) -> None:
         backoff = Backoff(_RETRY_FIRST_S, _RETRY_MAX_S)
         with closing(PathWatch()) as watch:
             watch.watch_arrivals(self._pending.directory)
@@ -247,6 +259,13 @@ class CniServer:
         self._dispatcher = dispatcher
         self._order = order
         self._served = served
+        self._calls = 0
+        self._call_ended = Trigger()
+
+    async def until_idle(self) -> None:
+        """Wait until no call is in progress."""
+        while self._calls:
+            await self._call_ended.wait()
 
     async def serve(self, listener: socket.socket) -> None:
         """Serve until cancelled.
@@ -259,9 +278,12 @@ class CniServer:
         room = anyio.Semaphore(max(min(affordable, _CALLS_MAX), 1), fast_acquire=True)
 
         async def serve_one(connection: socket.socket) -> None:
+            self._calls += 1
             try:
                 await self._serve_connection(connection)
             finally:
+                self._calls -= 1
+                self._call_ended.set()
                 room.release()
 
         async with anyio.create_task_group() as tasks:

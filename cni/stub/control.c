@@ -150,15 +150,12 @@ static int connect_once(const struct call *call)
     return -1;
 }
 
-/* Return whether `weft launch` runs here: while it does, it locks a file next to the socket. */
-static int is_launched(const struct call *call)
+/* Return whether a process locks the file of this name next to the socket. */
+static int is_locked(const struct call *call, const char *name)
 {
-    static const char name[] = "launch.lock";
-    char path[VALUE_MAX + sizeof name];
+    char path[2 * VALUE_MAX];
     const char *slash = strrchr(call->socket, '/');
-    const size_t directory_len = slash ? (size_t)(slash - call->socket) + 1 : 0;
-    memcpy(path, call->socket, directory_len);
-    memcpy(path + directory_len, name, sizeof name);
+    snprintf(path, sizeof path, "%.*s%s", slash ? (int)(slash - call->socket) + 1 : 0, call->socket, name);
     const int fd = open(path, O_RDONLY | O_CLOEXEC);
     if (fd < 0)
         return 0;
@@ -166,6 +163,15 @@ static int is_launched(const struct call *call)
     const int locked = fcntl(fd, F_GETLK, &lock) == 0 && lock.l_type != F_UNLCK;
     close(fd);
     return locked;
+}
+
+/*
+ * Return whether `weft launch` runs here. A standby releases its own lock only after it has taken the node's lock, so
+ * in this order one of the two checks sees it.
+ */
+static int is_launched(const struct call *call)
+{
+    return is_locked(call, "standby.lock") || is_locked(call, "launch.lock");
 }
 
 /*
@@ -179,15 +185,20 @@ static int has_served_lately(const struct call *call)
     return ago_s > -call->grace_s && ago_s < call->grace_s;
 }
 
+/* Return whether the call waits for control. A DEL is stored instead, and STATUS has its grace period. */
+static int waits(const struct call *call)
+{
+    return strcmp(call->command, "DEL") != 0 && strcmp(call->command, "STATUS") != 0;
+}
+
 /*
- * Connect to control. Return a socket, or -1 with errno set. An ADD, and podman's creation of a
- * network, wait for a node that is being launched. Without the wait, containers would stay down,
- * since some runtimes start them once at boot and never try again.
+ * Connect to control. Return a socket, or -1 with errno set. A call waits for a node that is being launched, or whose
+ * control is being replaced. Without the wait, containers would stay down, since some runtimes start them once at boot
+ * and never try again.
  */
 static int connect_with_retries(const struct call *call)
 {
     const int64_t begin_ms = now_ms();
-    const int waits = !strcmp(call->command, "ADD") || !strcmp(call->command, "CREATE");
     for (;;) {
         const int fd = connect_once(call);
         if (fd < 0 && errno == EAGAIN) { /* the backlog is still full */
@@ -195,7 +206,7 @@ static int connect_with_retries(const struct call *call)
                 continue;
             errno = ETIMEDOUT;
         }
-        if (fd >= 0 || !waits || (errno != ENOENT && errno != ECONNREFUSED))
+        if (fd >= 0 || !waits(call) || (errno != ENOENT && errno != ECONNREFUSED))
             return fd;
         const int reason = errno;
         const int64_t share = is_launched(call) ? LAUNCHED_SHARE : NOT_LAUNCHED_SHARE;
@@ -207,18 +218,10 @@ static int connect_with_retries(const struct call *call)
     }
 }
 
-/* Send the request to control and receive the response. Return 0 or an errno. On success, the response has
- *response_len bytes, which include at least a whole header. */
-static int call_control(const struct call *call, size_t *response_len)
+/* Send the request on fd and receive the response. Return 0 or an errno. On success, the response has *response_len
+   bytes, which include at least a whole header. */
+static int exchange(const struct call *call, int fd, int netns, size_t *response_len)
 {
-    deadline_ms = call->deadline_ms;
-    responded = time_of(call, ".responded");
-    const int fd = connect_with_retries(call);
-    if (fd < 0)
-        return errno;
-    /* With O_PATH the open has no side effect, whatever the path leads to. Control checks it. */
-    const char *path = getenv("CNI_NETNS");
-    const int netns = path && *path ? open(path, O_PATH | O_CLOEXEC) : -1;
     int reason = send_request(call, fd, netns);
     uint8_t header[4];
     if (reason == 0)
@@ -229,6 +232,29 @@ static int call_control(const struct call *call, size_t *response_len)
     if (*response_len < RESPONSE_HEADER_LEN || *response_len > sizeof response)
         return EPROTO;
     return receive(call, fd, response, *response_len);
+}
+
+/*
+ * Connect to control, and call exchange(). If control ends during the call while the node runs on, repeat the call for
+ * the next control process. That process has undone an unfinished ADD, and responds to a finished one as before.
+ */
+static int call_control(const struct call *call, size_t *response_len)
+{
+    deadline_ms = call->deadline_ms;
+    responded = time_of(call, ".responded");
+    /* With O_PATH the open has no side effect, whatever the path leads to. Control checks it. */
+    const char *path = getenv("CNI_NETNS");
+    const int netns = path && *path ? open(path, O_PATH | O_CLOEXEC) : -1;
+    for (;;) {
+        const int fd = connect_with_retries(call);
+        if (fd < 0)
+            return errno;
+        const int reason = exchange(call, fd, netns, response_len);
+        close(fd);
+        if ((reason != EPIPE && reason != ECONNRESET) || !waits(call) || !is_launched(call) || time_left_ms(call) <= 0)
+            return reason;
+        poll(NULL, 0, RETRY_MS);
+    }
 }
 
 static int without_control(const struct call *call, int reason)

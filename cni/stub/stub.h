@@ -27,7 +27,7 @@ enum {
     VALUE_MAX = 256,
     STATUS_TIMEOUT_S = 2,
     MARGIN_MS = 3000, /* how long the stub waits beyond the timeout, which control enforces itself */
-    /* An ADD keeps trying to connect to control for a part of its timeout, and these are the divisors. The ADD tries
+    /* A call keeps trying to connect to control for a part of its timeout, and these are the divisors. The call tries
        for half of the timeout while `weft launch` holds its lock, and otherwise for a twelfth (2 s of 25 s). The short
        wait covers a launch that has just begun, which takes its lock only once the Python interpreter has started. */
     LAUNCHED_SHARE = 2,

@@ -138,10 +138,10 @@ def test_attach_reports_its_wait_and_the_stop_of_the_node(tmp_path: Path) -> Non
 
         path = f"/proc/{os.getpid()}/fd/{one.fileno()}"
         with contextlib.redirect_stderr(Stderr()) as stderr:
-            assert main(["attach", "--netns", path, "c1", "--http-addr", str(node.api)]) == 1
+            assert main(["attach", "--netns", path, "c1", "--http-addr", str(node.api)]) == 2
         first, last = stderr.getvalue().splitlines()
         assert first.startswith("weft: waiting for ")
-        assert "the node is shutting down" in last
+        assert "the node has stopped before it responded" in last
 
 
 @in_new_netns

@@ -10,6 +10,7 @@ import socket
 import sys
 from base64 import b64decode
 
+import anyio
 import pytest
 
 from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, start_dockers
@@ -69,6 +70,24 @@ async def test_names_and_endpoints_outlast_the_node(docker):
     await host.start_weft(peers=[])
     assert await docker("exec", "web", *fetch("db.weave.local"))
     await docker("rm", "-f", "db", "web")
+    await until_clean(docker)
+
+
+@pytest.mark.daily
+async def test_containers_start_through_handovers(docker):
+    host, is_done = docker.host, False
+
+    async def start_containers():
+        while not is_done:
+            await docker("run", "--rm", "--net=weave", IMAGE, "true")
+
+    async with anyio.create_task_group() as tasks:
+        for _ in range(3):
+            tasks.start_soon(start_containers)
+        for _ in range(3):
+            await host.hand_over(await host.stand_by(peers=[]))
+            await docker("run", "--rm", "--net=weave", IMAGE, "true")
+        is_done = True
     await until_clean(docker)
 
 

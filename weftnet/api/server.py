@@ -15,8 +15,7 @@ from typing import Any, Final
 
 import anyio
 import uvicorn
-from starlette.responses import PlainTextResponse
-from starlette.types import ASGIApp, Message, Receive, Scope, Send
+from starlette.types import ASGIApp, Receive, Scope, Send
 
 from weftnet.api.caller import CallerProtocol
 from weftnet.api.shares import Shares, api_shares
@@ -42,26 +41,27 @@ class _QuietServer(uvicorn.Server):
     async def main_loop(self) -> None:
         await self.stop_requested.wait()
 
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        """Let running requests end, and abort those that take longer than ``_GRACE_S``.
 
-def _reject_on_shutdown(app: ASGIApp) -> ASGIApp:
-    """Respond with 503 to requests that the shutdown cancels; uvicorn would send a bare 500."""
+        An aborted request gets no response, because Docker and our commands repeat a request whose
+        connection was lost. They would take an error response as final.
+        """
+        with anyio.move_on_after(_GRACE_S):
+            await super().shutdown(sockets)
+        for connection in list(self.server_state.connections):
+            connection.transport.abort()
+        for task in self.server_state.tasks:
+            task.cancel()
+        await asyncio.gather(*self.server_state.tasks, return_exceptions=True)
+
+
+def _ending_quietly(app: ASGIApp) -> ASGIApp:
+    """Keep uvicorn from logging a traceback for each request that the shutdown cancels."""
 
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
-        responded = False
-
-        async def respond(message: Message) -> None:
-            nonlocal responded
-            responded = True
-            await send(message)
-
-        try:
-            await app(scope, receive, respond)
-        # The cancellation need not be re-raised, because the request's task ends here anyway.
-        except anyio.get_cancelled_exc_class():
-            if responded:
-                raise
-            refusal = PlainTextResponse("the node is shutting down; try again when it runs\n", 503)
-            await refusal(scope, receive, send)
+        with contextlib.suppress(asyncio.CancelledError):  # The request's task ends here anyway.
+            await app(scope, receive, send)
 
     return serve
 
@@ -74,7 +74,7 @@ class ApiServer:
 
     def __init__(self, app: ASGIApp, shares: Shares | None = None) -> None:
         config = uvicorn.Config(
-            _reject_on_shutdown(app),
+            _ending_quietly(app),
             http=partial(CountedProtocol, shares or api_shares()),  # type: ignore[arg-type]
             ws="none",
             lifespan="off",
@@ -84,7 +84,6 @@ class ApiServer:
             proxy_headers=False,
             server_header=False,
             date_header=False,
-            timeout_graceful_shutdown=_GRACE_S,
         )
         config.load()  # Load now, because the imports that this triggers can fail.
         self._server = _QuietServer(config)
@@ -134,6 +133,11 @@ class CountedProtocol(CallerProtocol):
         """Stop the time-out for the headers, and start the request, which has no time limit."""
         self._cancel_timer()
         super().on_headers_complete()
+
+    def shutdown(self) -> None:
+        """Close the connection after its request. A new connection may still send its first one."""
+        if self.cycle is not None:
+            super().shutdown()
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Give the connection back to its client's share."""

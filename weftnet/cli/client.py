@@ -2,6 +2,10 @@
 
 The addresses of ``--http-addr`` are tried in order. An address is skipped if nothing listens there,
 or if the user may not open it. The first response is used, even if it is an error.
+
+While control restarts or is replaced, nothing responds, but the node's lock stays held. A request
+is then repeated for up to ``TIMEOUT_S``, also if control has ended in the middle of it. That is
+safe, because the same request twice has the effect of one.
 """
 
 from __future__ import annotations
@@ -14,6 +18,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
+from pathlib import Path
 from typing import Any, Final
 from urllib.parse import urlencode
 
@@ -41,6 +46,8 @@ TIMEOUT_S: Final = 10.0
 #: Timeout of a request that changes the node, which may have to resolve many host names.
 _CALL_TIMEOUT_S: Final = 60.0
 _RETRY_S: Final = 0.5
+#: Interval between the attempts to reach a node whose control is restarting.
+_RECONNECT_S: Final = 0.05
 #: The beginnings of the paths that exist only while the node serves DNS.
 _DNS_PATHS: Final = ("/dns-", "/domain", "/name", "/status/dns")
 
@@ -236,28 +243,59 @@ def _request(
     target = f"{path}?{urlencode(query)}" if query else path
     if len(target) > TARGET_LEN_MAX:
         raise ConfigError(f"{path[:64]}: this request is too long")
-    denied: list[HttpAddr] = []
+    send = partial(
+        request,
+        method=method,
+        target=target,
+        headers=headers,
+        content=content,
+        timeout_s=timeout_s,
+        on_line=on_line,
+    )
+    retries = round(min(timeout_s or TIMEOUT_S, TIMEOUT_S) / _RECONNECT_S)
     is_lost = False
+    while True:
+        response, failures = _try_each(addresses, send, timeout_s, is_stream=on_line is not None)
+        # After a failure, 403 means that the request needs the Unix socket that has failed.
+        if response and not (failures and response.status == HTTPStatus.FORBIDDEN):
+            return response
+        denied = [address for address, err in failures.items() if err.denied]
+        if method != "GET":
+            is_lost |= any(isinstance(err, ConnectionLostError) for err in failures.values())
+        is_broken_stream = is_lost and on_line is not None  # A repeat would print lines twice.
+        if len(denied) == len(failures) or is_broken_stream or not retries or not _runs(addresses):
+            break
+        retries -= 1
+        time.sleep(_RECONNECT_S)
+    if is_lost:
+        raise NodeUnreachableError(
+            "the node has stopped before it responded; the command may have taken effect, so "
+            "repeat it once 'weft status' responds",
+            _not_running(addresses).exit_code,
+        )
+    if denied:
+        text = f"permission denied for {denied[0]}; run as root"
+        raise NodeUnreachableError(text, EXIT_NOT_LAUNCHED, denied=True)
+    if response:
+        return response
+    raise _not_running(addresses)
+
+
+def _try_each(
+    addresses: Sequence[HttpAddr],
+    send: Callable[[Path | str], HttpResponse],
+    timeout_s: float | None,
+    *,
+    is_stream: bool,
+) -> tuple[HttpResponse | None, dict[HttpAddr, ServerDownError]]:
+    """Return the first response of any address, and why the addresses before it have failed."""
+    failures: dict[HttpAddr, ServerDownError] = {}
     for address in addresses:
         server = address.path if isinstance(address, UnixAddr) else str(address)
         try:
-            response = _when_admitted(
-                partial(
-                    request,
-                    server,
-                    method,
-                    target,
-                    headers=headers,
-                    content=content,
-                    timeout_s=timeout_s,
-                    on_line=on_line,
-                ),
-                timeout_s if on_line is None else 0,
-            )
+            return _when_admitted(partial(send, server), 0 if is_stream else timeout_s), failures
         except ServerDownError as err:
-            denied += [address] if err.denied else []
-            is_lost |= isinstance(err, ConnectionLostError) and method != "GET"
-            continue
+            failures[address] = err
         except RequestTimeoutError as err:
             raise NodeTimeoutError(
                 f"the node at {address} has not responded within {timeout_s:g} s: it hangs, or its "
@@ -269,19 +307,22 @@ def _request(
                 f"{OPTION}: no valid response from {address} ({err}); is this a weft node?",
                 EXIT_NOT_LAUNCHED,
             ) from err
-        if response.status != HTTPStatus.FORBIDDEN or not (denied or is_lost):
-            return response
-        break  # this request needs the Unix socket, so report why that has failed
-    if is_lost:
-        raise NodeUnreachableError(
-            "the node has closed the connection without a response, as it does at a restart; the "
-            "command may have taken effect, so repeat it once 'weft status' responds",
-            _not_running(addresses).exit_code,
-        )
-    if denied:
-        text = f"permission denied for {denied[0]}; run as root"
-        raise NodeUnreachableError(text, EXIT_NOT_LAUNCHED, denied=True)
-    raise _not_running(addresses)
+    return None, failures
+
+
+def _runs(addresses: Sequence[HttpAddr]) -> bool:
+    """Return whether a node or its standby holds its lock next to one of the Unix sockets."""
+    from weftnet.control.run_lock import LOCK_NAME, STANDBY_NAME
+    from weftnet.linux.lock_holder import is_locked
+
+    # A standby releases its own lock only after it has taken the node's lock, so in this order one
+    # of the two checks sees it.
+    return any(
+        is_locked(each.path.with_name(name))
+        for each in addresses
+        if isinstance(each, UnixAddr)
+        for name in (STANDBY_NAME, LOCK_NAME)
+    )
 
 
 def _when_admitted(send: Callable[[], HttpResponse], wait_s: float | None) -> HttpResponse:

@@ -105,12 +105,14 @@ class ControlPart(NamedTuple):
     """A task of the control process, which runs until it is cancelled.
 
     If ``awaited`` is true, the next part starts only after ``run`` has reported its own start
-    through ``task_status``. At shutdown, ``stop`` is called before the tasks are cancelled. Parts
-    start and stop in the same order.
+    through ``task_status``. At shutdown, all parts ``drain`` their callers' requests at the same
+    time, while everything still runs. Then ``stop`` is called, in the order of the start, and
+    finally the tasks are cancelled.
     """
 
     run: Callable[..., Any]
     awaited: bool = False
+    drain: Callable[[], Awaitable[None]] | None = None
     stop: Callable[[], Awaitable[None]] | None = None
 
 
@@ -181,11 +183,13 @@ class Control:
         self._names = self._add_names(docker, keeper)
         self._floods = self._add_floods()
         peer_queries = self._add_peer_queries()
-        self._add_task(Stage.RUNTIMES, ControlPart(self._serve_cni, awaited=True))
+        self._add_task(
+            Stage.RUNTIMES, ControlPart(self._serve_cni, awaited=True, drain=self._drain_cni)
+        )
         if docker is not None:
             serve_docker = partial(docker.run, self._names)
             self._add_task(
-                Stage.RUNTIMES, ControlPart(serve_docker, awaited=True, stop=docker.stop)
+                Stage.RUNTIMES, ControlPart(serve_docker, awaited=True, drain=docker.drain)
             )
         if self.ipam is not None and self.networks is not None:
             self._connect_networks(self.ipam, self.networks)
@@ -632,9 +636,12 @@ class Control:
 
     async def _serve_cni(self, *, task_status: TaskStatus[None]) -> None:
         """Serve CNI plugins. The socket is opened only when the services behind it run."""
-        cni = self._make_cni()
-        self._resources.callback(cni.close)
-        await cni.run(task_status=task_status)
+        self._cni_server = self._make_cni()
+        self._resources.callback(self._cni_server.close)
+        await self._cni_server.run(task_status=task_status)
+
+    async def _drain_cni(self) -> None:
+        await self._cni_server.drain()
 
     def _send_path(self, message: OpenPath | PathRefused) -> bool:
         if isinstance(message, OpenPath) and message.grant is not None:

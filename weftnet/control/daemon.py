@@ -93,7 +93,7 @@ async def _run(
         listener = await SocketListener.from_socket(link_socket)
         parts = [
             ControlPart(partial(control.link.serve, listener), awaited=True),
-            *control.parts(ControlPart(api.run, stop=api.stop)),
+            *control.parts(ControlPart(api.run, drain=api.drain)),
         ]
         async with anyio.create_task_group() as tasks:
             for part in parts:
@@ -115,6 +115,9 @@ async def _run(
             notifier.stopping()
             # Record now that the stop is intended, because a slow shutdown may end with SIGKILL.
             control.restarts.control_stops()
+            async with anyio.create_task_group() as draining:
+                for drain in filter(None, (part.drain for part in parts)):
+                    draining.start_soon(drain)
             for part in parts:
                 if part.stop is not None:
                     await part.stop()

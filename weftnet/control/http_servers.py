@@ -86,7 +86,7 @@ class HttpServers:
         self._done = anyio.Event()
 
     async def run(self) -> None:
-        """Serve until :meth:`stop`."""
+        """Serve until :meth:`drain`."""
 
         async def activate(kind: _Kind, sockets: list[socket.socket]) -> None:
             async def load() -> None:
@@ -115,7 +115,7 @@ class HttpServers:
         finally:
             self._done.set()
 
-    async def stop(self) -> None:
+    async def drain(self) -> None:
         """Accept no more requests, and wait briefly for those in progress."""
         self._waiting.cancel()
         with anyio.move_on_after(_STOP_S):

@@ -89,6 +89,7 @@ class DockerDriver:
         self.pools = Pools(ipam, self._networks, self._table)
         self._plugins = Path(files.path(PLUGINS))
         self._server: ApiServer | None = None
+        self._socket_files = contextlib.ExitStack()
         self._stopped = anyio.Event()
         self._sync: EngineSync | None = None
         self._listen_failure: NodeWarning | None = None
@@ -116,12 +117,14 @@ class DockerDriver:
                 self._server = await self._start(names, tasks)
                 task_status.started()
                 await self._server.serve(sockets)
-                held.close()  # Docker then waits for the sockets of the next run
                 self._stopped.set()
 
-    async def stop(self) -> None:
+    async def drain(self) -> None:
         """Accept no more calls, and wait briefly for those in progress."""
         if self._server is not None:
+            # Remove the sockets' files first, so that no call is left in a backlog. An old Docker
+            # would repeat that call without its body. Docker now waits for the next run's sockets.
+            self._socket_files.close()
             self._server.stop()
             with anyio.move_on_after(_STOP_S):
                 await self._stopped.wait()
@@ -206,7 +209,7 @@ class DockerDriver:
     def _listen(self, name: str, held: contextlib.ExitStack) -> socket.socket:
         listener = listen_unix(self._plugins / f"{name}.sock", 0o600, name, "another driver")
         held.callback(listener.socket.close)
-        held.callback(listener.remove)
+        held.enter_context(self._socket_files).callback(listener.remove)
         # If the node runs in a container, dockerd starts it. A socket file that outlived the node
         # would make dockerd wait for the driver before it starts that container.
         if in_container():

@@ -41,6 +41,20 @@ def holder_of(path: Path) -> int | None:
     return None
 
 
+def is_locked(path: Path) -> bool:
+    """Return whether another process locks a file, even if this process may not open the file.
+
+    Like :func:`holder_of`, this function releases the calling process's locks on the file.
+    """
+    if os.access(path, os.R_OK):
+        return holder_of(path) is not None
+    with suppress(OSError):  # /proc/locks lists only the holders in this pid namespace.
+        found = path.stat()
+        file = f" {os.major(found.st_dev):02x}:{os.minor(found.st_dev):02x}:{found.st_ino} "
+        return file in (_PROC / "locks").read_text()
+    return False
+
+
 def removed_lock_holder(path: Path) -> int | None:
     """Return the pid of the process that still locks a file which was removed from ``path``.
 

@@ -21,11 +21,12 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from tests.cni.calls.runtime import STUB, Outcome
+from tests.waiting import until_sync
 from weftnet.cni.readiness import LastReady
 from weftnet.cni.request import CniRequest, decode_request, encode_request, request_length
 from weftnet.cni.result import NEWEST, SUPPORTED
 from weftnet.cni.stub import build
-from weftnet.control.run_lock import RunLock
+from weftnet.control.run_lock import LOCK_NAME, STANDBY_NAME, RunLock
 
 ROOT = STUB.parents[2]
 
@@ -197,7 +198,7 @@ def test_add_waits_for_a_node_that_is_being_launched(tmp_path: Path) -> None:
     with ThreadPoolExecutor() as pool, RunLock(tmp_path / "router.sock"):
         given = config(tmp_path / "cni.sock", timeout=24, pendingDir=str(tmp_path))
         adding = pool.submit(call, given)
-        # no other command waits: a DEL is stored as pending, and STATUS returns at once
+        # these do not wait: a DEL is stored as pending, and STATUS returns at once
         begin_s = time.monotonic()
         call(given, CNI_COMMAND="DEL", CNI_IFNAME="eth0").assert_empty()
         assert call(given, CNI_COMMAND="STATUS").code == 50
@@ -206,6 +207,26 @@ def test_add_waits_for_a_node_that_is_being_launched(tmp_path: Path) -> None:
             adding.result(3)  # longer than without a launch
         with control(tmp_path, serve):
             assert adding.result(30) == Outcome(0, b"out", "")
+
+
+@pytest.mark.parametrize("lock", [LOCK_NAME, STANDBY_NAME])
+@pytest.mark.parametrize("command", ["ADD", "CHECK", "GC"])
+def test_a_call_that_control_drops_is_repeated(tmp_path: Path, command: str, lock: str) -> None:
+    received = []
+
+    def serve(sock: socket.socket) -> None:
+        received.append(receive(sock)[0])
+        if len(received) == 2:
+            sock.sendall(answer(0, b"out"))
+
+    with ThreadPoolExecutor() as pool, RunLock(tmp_path / "router.sock", lock):
+        calling = pool.submit(call, config(tmp_path / "cni.sock"), CNI_COMMAND=command)
+        for count in (1, 2):
+            with control(tmp_path, serve) as path:
+                until_sync(lambda count=count: len(received) == count, "the request")
+            path.unlink()
+        assert calling.result(30) == Outcome(0, b"out", "")
+    assert received[0] == received[1]
 
 
 @pytest.mark.slow

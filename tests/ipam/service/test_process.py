@@ -134,7 +134,7 @@ def test_cancelled_by_a_shutdown(tmp_path: Path) -> None:
         assert answer.endswith(b"\r\n\r\ncancelled")
 
 
-def test_waiting_requests_fail_at_a_stop(tmp_path: Path) -> None:
+def test_waiting_requests_are_aborted_at_a_stop(tmp_path: Path) -> None:
     with MeshControlProcess(tmp_path, 1, free_port(), "--ipalloc-init", "observer") as member:
         member.until_ready()
         with ExitStack() as held:
@@ -149,14 +149,7 @@ def test_waiting_requests_fail_at_a_stop(tmp_path: Path) -> None:
             until_sync(lambda: len(member.ipam()["PendingAllocates"] or ()) == 2, "the requests")
             member.process.terminate()
             for line, client in clients.items():
-                answer = b""
-                while data := client.recv(4096):
-                    answer += data
-                assert answer.startswith(b"HTTP/1.1 503 "), (line, answer)
-                assert answer.endswith(b"the node is shutting down; try again when it runs\n"), (
-                    line,
-                    answer,
-                )
+                assert client.recv(4096) == b"", line
         member.process.wait(20)
         assert "Traceback" not in member.stderr
 
