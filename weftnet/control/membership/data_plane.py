@@ -65,7 +65,7 @@ class DataPlane:
         #: The router has reported a change of a direct path, or of a connection that it still uses
         #: although the TCP connection is gone.
         self.path_reported = Signal[[PathAddress]]()
-        self._router_seen = False
+        self.has_seen_router = False
         self._dirty = Trigger()
         #: None if the node opens no direct paths.
         self.paths: DirectPathService | None = None
@@ -148,11 +148,11 @@ class DataPlane:
     def handle_router_message(self, message: RouterJoined | OverlayEvent) -> None:
         """Handle a message that came over the link to the router."""
         if isinstance(message, RouterJoined):
-            if message.fresh and self._router_seen:
+            if message.fresh and self.has_seen_router:
                 self._links.router_restarted()
                 if self.paths is not None:
                     self.paths.router_restarted()
-            self._router_seen = True
+            self.has_seen_router = True
             self._links.young = False  # The router has been sent its first snapshot.
             self._dirty.set()
             return

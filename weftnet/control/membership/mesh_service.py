@@ -63,6 +63,9 @@ from weftnet.state.store import StateStore
 #: Longest time that the start waits for the first connection attempts. It is enough to learn that
 #: our name is taken, even on a busy host. The start does not wait for a dial to time out.
 FIRST_ATTEMPTS_S: Final = 4.0
+#: Replaces FIRST_ATTEMPTS_S if only control restarts, and has no new peer. The node is already part
+#: of the network then, and a peer that is down must not delay it.
+_REPEATED_ATTEMPTS_S: Final = 0.3
 _POLL_S: Final = 0.02
 _STORE_AFTER_S: Final = 2.0
 #: The variable that sets the ciphers to offer, for tests and comparisons. If it is unset, the node
@@ -228,11 +231,15 @@ class MeshService:
 
     async def _check_name(self, peers: list[ConfiguredPeer]) -> None:
         """Wait for the first attempts, and refuse to start if a peer has this node's name."""
-        with anyio.move_on_after(FIRST_ATTEMPTS_S):
+        has_new = not {each.text for each in peers} <= set(self._store.peers())
+        begun_at = anyio.current_time()
+        with anyio.move_on_after(FIRST_ATTEMPTS_S) as waiting:
             while peers and self._warnings.name_refusal is None:
                 await anyio.sleep(_POLL_S)  # Sleep first, so that the mesh can create its targets.
                 if not self.node.has_pending_attempts():
                     break
+                if self.data_plane.has_seen_router and not has_new:
+                    waiting.deadline = begun_at + _REPEATED_ATTEMPTS_S
         if self._warnings.name_refusal is not None and peers:
             raise ConfigError(self._warnings.name_refusal)
 
