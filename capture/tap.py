@@ -68,6 +68,8 @@ class HandedTap:
         if fd >= 0:
             os.close(fd)
 
+    __del__ = close  # as for a TAP that this process has opened
+
 
 class TapPort:
     """A :class:`~weftnet.capture.device.FramePort` on a persistent TAP."""

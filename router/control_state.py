@@ -14,10 +14,8 @@ import logging
 import math
 import time
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final
 
 import anyio
-import msgspec
 
 from weftnet.base.log import NICKNAMES, kv
 from weftnet.base.names import PeerName
@@ -31,10 +29,6 @@ from weftnet.router.direct_paths.paths import DirectPaths
 from weftnet.router.fast_path.fast_path import FastPathRef
 from weftnet.router.held_routes import RoutingState
 from weftnet.router.peer_table import PeerTable
-
-#: Maximum time that a handover waits for control to have all its connections again. It is a little
-#: longer than RETENTION_S, for which a connection is retained if its neighbour supports no echoes.
-_CONVERGE_S: Final = 15.0
 
 log = logging.getLogger(__name__)
 
@@ -77,12 +71,13 @@ class ControlState:
     def apply_first(self, snapshot: Snapshot) -> None:
         """Apply the first snapshot on a new control link. Raises the same errors as :meth:`apply`.
 
-        A connection that is in use but missing from the snapshot is retained, provided that it has
-        a :class:`~weftnet.contract.ipc.PathGrant` by which control can check it later. This matters
-        after a handover, when control does not name the connections that the predecessor retained.
+        All connections in use are retained first, so that they keep their routes until control has
+        its own. This matters after a handover, when control may not yet have replaced the
+        connections and routes that the predecessor retained.
         """
-        granted = (each.peer for each in self._table.applied.connections.values() if each.grant)
-        self.apply(msgspec.structs.replace(snapshot, cut=(*snapshot.cut, *granted)))
+        applied = self._table.applied
+        self._table.retention.retain(applied.connections, applied, time.monotonic())
+        self.apply(snapshot)
         self.apply_verdicts(PathVerdicts())
 
     def control_lost(self) -> None:
@@ -186,12 +181,10 @@ class ControlState:
             await self._paths.unpinned.wait(debounce_s=1.0)
             self._apply([self._table.plan_expiry(time.monotonic())])
 
-    async def wait_until_converged(self, link: ControlLink) -> None:
-        """Wait, with a timeout, until control is connected and has all its connections again."""
-        with anyio.move_on_after(_CONVERGE_S):
-            while (
-                not link.connected
-                or self._table.retention.has_connections
-                or self._connections.has_pending
-            ):
-                await self._changed.wait()
+    async def wait_until_transferable(self, link: ControlLink) -> None:
+        """Wait until a successor can go on with the applied state, without losing a frame.
+
+        That state must have the new control's settings, and no connection in transition.
+        """
+        while not link.connected or self._connections.is_in_transition:
+            await self._changed.wait()

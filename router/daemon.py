@@ -77,6 +77,7 @@ from weftnet.router.handover import (
     Handover,
     Successor,
     handover_data,
+    refuse_withdrawal,
     take_over,
     wait_for_successor,
 )
@@ -204,32 +205,32 @@ class Router:
         #: None until the bridge port is open. Control may request reports before that.
         self._running: Running | None = None
         self._successor: Successor | None = None
+        #: Another router may go on with our devices and direct paths, so they must stay open.
+        self._is_shared = handover is not None
         self._started_s = time.monotonic()
         self._snapshot_applied = Trigger()
 
-    async def run(self) -> None:
+    async def run(self) -> Handover | None:
         """Forward frames until cancelled, replaced, or stopped by an unrecoverable error.
+
+        If a successor dies in the handover, return the state with which a new Router must resume.
 
         Raises:
             WeftError: the host cannot be used with these settings.
         """
         try:
             await run_in_thread(self._prepare_host)
+            if (handover := self._handover) is not None:
+                await self._take_over(handover)
             async with anyio.create_task_group() as tasks:
-                if (handover := self._handover) is not None:
-                    self._esp_manager.take_over(handover.data.state.connections)
-                    self._state.apply(handover.data.state, handover.data.used)
-                    self._connections.take_over(handover.data.keys)
-                    self._paths.take_over(handover.data.paths)
-                    handover.fill_fdb(self._datapath, self._table)
                 tasks.start_soon(keep_running, "link its router to control", self._link.run)
                 await self._state.wait_for_snapshot()
                 tasks.start_soon(self._connections.run)
                 tasks.start_soon(keep_running, "drop expired routes", self._state.expire)
-                succeed = partial(self._await_successor, tasks.cancel_scope)
-                tasks.start_soon(keep_running, "wait for a handover", succeed)
                 was_encrypted = self._table.flags.is_encrypted
-                self._running = running = await self._open()
+                self._running = running = self._running or await self._open()
+                succeed = partial(self._await_successor, running, tasks.cancel_scope)
+                tasks.start_soon(keep_running, "wait for a handover", succeed)
                 reopen = None if self._router_only() else self._open_fast_path
                 async with running.forwarding(reopen):
                     tasks.start_soon(self._paths.run)
@@ -240,16 +241,16 @@ class Router:
                     if handover is not None:
                         await handover.done()
                     await anyio.sleep_forever()
-            await self._hand_over()
+            return await self._hand_over(running)
         finally:
-            if self._successor is None:
+            if not self._is_shared:
                 self._paths.close()
             with anyio.CancelScope(shield=True):
                 if self._running is not None:
-                    await self._running.close(to_successor=self._hands_over(self._running))
+                    await self._running.close(to_successor=self._is_shared)
                 self._udp.close()
                 if self._successor is not None:
-                    await self._successor.close()
+                    await self._successor.stream.aclose()
 
     def _watchers(self, running: Running, *, was_encrypted: bool) -> dict[str, Work]:
         """Return the background tasks that run while the router forwards, by name."""
@@ -371,40 +372,54 @@ class Router:
             return without(str(err))
         return FastPath(kernel, self._datapath, table, self._connections, self._link.emit)
 
-    # --- handover to a successor -----------------------------------------------------------------
+    # --- handover --------------------------------------------------------------------------------
 
-    async def _await_successor(self, scope: anyio.CancelScope) -> None:
-        """Wait until another router asks to replace this router, then cancel ``scope``."""
-        converged = partial(self._state.wait_until_converged, self._link)
-        successor = await wait_for_successor(self._settings, converged)
-        # Drain first, so that relayed frames take a detour instead of waiting for the handover.
-        # That is safe only if all neighbours keep their old routes to us for a while after a
-        # change (``overlaps``). Weave Net does not.
-        if all(each.overlaps for each in self._table.applied.connections.values()):
-            await self.drain()
-        self._successor = successor
+    async def _take_over(self, handover: Handover) -> None:
+        """Restore the predecessor's state and open the port; then confirm the handover."""
+        data = handover.data
+        if data.indices is not None:
+            self._table.take_indices(*data.indices)
+        self._esp_manager.take_over(data.state.connections)
+        self._state.apply(data.state, data.used)
+        self._connections.take_over(data.keys)
+        self._paths.take_over(data.paths)
+        handover.fill_tables(self._datapath, self._table)
+        self._running = await self._open()
+        await handover.confirm()
+        self._is_shared = False
+
+    async def _await_successor(self, running: Running, scope: anyio.CancelScope) -> None:
+        """Wait until another router can replace this router, then cancel ``scope``."""
+
+        async def prepare(successor: Successor) -> None:
+            if successor.compatible:
+                await self._state.wait_until_transferable(self._link)
+                return
+            try:
+                await self.drain()
+            except anyio.get_cancelled_exc_class():
+                running.announce()  # This makes control end the drain.
+                raise
+
+        self._successor = await wait_for_successor(self._settings, prepare)
+        self._is_shared = self._successor.compatible
         scope.cancel()
 
-    def _hands_over(self, running: Running) -> bool:
-        """Return whether a successor takes over this router's open descriptors."""
-        compatible = self._successor is not None and self._successor.compatible
-        return compatible and isinstance(running.port, TapPort)
-
-    async def _hand_over(self) -> None:
-        """Hand state and descriptors to the successor, if any. Forwarding must have stopped."""
-        running, successor = self._running, self._successor
-        if running is not None and successor is not None and self._hands_over(running):
-            self._connections.liveness.announce_pause()
-            self._connections.streams.close()
-            data = handover_data(
-                self._link.instance,
-                self._datapath,
-                self._table,
-                self._connections,
-                running.port.gso_types,
-                self._paths.hand_over(),
-            )
-            await successor.hand_over(data, self._udp.pairs, running.taps)
+    async def _hand_over(self, running: Running) -> Handover | None:
+        """Hand state and descriptors to a compatible successor. Forwarding must have stopped."""
+        if self._successor is None or not self._successor.compatible:
+            return None
+        self._connections.liveness.announce_pause()
+        self._connections.streams.close()
+        data = handover_data(
+            self._link.instance,
+            self._datapath,
+            self._table,
+            self._connections,
+            running.port.gso_types,
+            self._paths.hand_over(),
+        )
+        return await self._successor.hand_over(data, self._udp.pairs, running.taps)
 
     # --- messages from and to control ------------------------------------------------------------
 
@@ -488,6 +503,8 @@ def _bridge_mac(name: bytes) -> str:
 async def _serve(settings: RouterOptions, *, succeeds: bool) -> None:
     async with keeping_alive(), anyio.create_task_group() as tasks:
         handover = await take_over(settings) if succeeds else None
+        if handover is None:
+            refuse_withdrawal()
         router = Router(settings, handover)
         with anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
 
@@ -499,7 +516,8 @@ async def _serve(settings: RouterOptions, *, succeeds: bool) -> None:
                     return
 
             tasks.start_soon(wait_for_signal)
-            await router.run()
+            while (handover := await router.run()) is not None:
+                router = Router(settings, handover)
             tasks.cancel_scope.cancel()
 
 

@@ -52,9 +52,9 @@ log = logging.getLogger(__name__)
 class _Indices:
     """Assigns small indices to names. A new name gets the lowest free index."""
 
-    def __init__(self) -> None:
-        self.of: dict[bytes, int] = {}
-        self.names: dict[int, bytes] = {}
+    def __init__(self, of: Mapping[bytes, int] | None = None) -> None:
+        self.of = dict(of or {})
+        self.names = {index: name for name, index in self.of.items()}
         self._next = 0
 
     def assign(self, name: bytes) -> int:
@@ -196,6 +196,20 @@ class PeerTable:
     def absent(self) -> frozenset[bytes]:
         """The peers that are in the applied state but not in the desired state."""
         return frozenset(self._applied.known.keys() - self._desired.known.keys())
+
+    @property
+    def former(self) -> set[bytes]:
+        """The neighbours whose previous connection or direct path is still accepted."""
+        return set(self._former_until)
+
+    @property
+    def indices(self) -> tuple[dict[bytes, int], dict[bytes, int]]:
+        """The peer indices and the forwarder indices, by name."""
+        return self._peers.of, self._forwarders.of
+
+    def take_indices(self, peers: Mapping[bytes, int], forwarders: Mapping[bytes, int]) -> None:
+        """Adopt a predecessor's :attr:`indices`. Its state must be the first that is applied."""
+        self._peers, self._forwarders = _Indices(peers), _Indices(forwarders)
 
     def neighbour(self, name: bytes) -> Neighbour | None:
         """Return a neighbour by its peer name; None if the peer is not a neighbour."""

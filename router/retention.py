@@ -79,9 +79,13 @@ class Retention:
         self._applied_at = 0.0
 
     @property
-    def has_connections(self) -> bool:
-        """True while any connection has been retained for less than RETENTION_S."""
-        return any(self._applied_at < each.since + RETENTION_S for each in self._retained.values())
+    def awaited(self) -> set[bytes]:
+        """The neighbours that have been without a new connection for less than RETENTION_S."""
+        return {
+            name
+            for name, each in self._retained.items()
+            if each.replaced_at is None and self._applied_at < each.since + RETENTION_S
+        }
 
     @property
     def persistent(self) -> set[bytes]:

@@ -163,14 +163,17 @@ class SleeveConnections:
         return self._connections.get(name)
 
     @property
-    def has_pending(self) -> bool:
-        """True while any connection is still being established.
+    def is_in_transition(self) -> bool:
+        """True while some neighbour's frames depend on something that a handover does not pass on.
 
-        A connection on standby, which waits without a time-out for blocked UDP, does not count.
+        That is the former key, until a connection that replaces a working one is established. It is
+        also the TCP stream of a retained connection, since only control can open another stream.
         """
-        forwarders = (sleeve.forwarder for sleeve in self._connections.values())
-        states = {each.state for each in forwarders if not each.standby}
-        return bool(states & {State.WAITING, State.PENDING})
+        table = self._table
+        switching = (self._connections[name] for name in table.former - self._unreached.keys())
+        if any(each.forwarder.state in (State.WAITING, State.PENDING) for each in switching):
+            return True
+        return any(name in self.streams for name in table.retention.awaited)
 
     # --- from control ----------------------------------------------------------------------------
 

@@ -453,7 +453,7 @@ def test_a_connection_lasts_while_its_echoes_are_answered() -> None:
     assert router.send(11) + router.send(33) == [(P1, P1), (P1, P3)]
     assert flooded(router) == BOTH
     assert router.table.behind_persistent() == {P1: (P1, P3)}
-    assert not router.table.retention.has_connections, "a handover need not wait for it"
+    assert not router.table.retention.awaited, "a handover need not wait for it"
     assert deadline(router) is None
     router.table.retention.limit(P1)
     wait(router, 0)

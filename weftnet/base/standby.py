@@ -33,6 +33,9 @@ REPLACES: Final = "WEFT_REPLACES"
 #: The signal that makes a node hand over to its standby. The node does not exit at once, in case
 #: the standby fails.
 STEP_ASIDE: Final = signal.SIGUSR1
+#: The signal that withdraws a successor router. The successor dies of it while its predecessor can
+#: still resume, and ignores it from then on. Either way, exactly one of the two routers goes on.
+WITHDRAW: Final = signal.SIGUSR2
 _REASON_LEN_MAX: Final = 1000
 _POLL_S: Final = 2.0
 

@@ -44,7 +44,7 @@ async def start(host: Host, *peers: str, adopt: bool = False) -> None:
     await host.start_weft(*options, peers=peers, attach=False)
 
 
-#: The old node waits for the new control, then ten seconds until nothing is kept for a while.
+#: Time limit for the old node, which ends once the new control and the new router have started.
 ENDED_S = 60.0
 #: Reached are some hundredths; a machine that runs much else needs more.
 GAP_S = 1.0

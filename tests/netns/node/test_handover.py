@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import signal
+import sys
 from collections.abc import AsyncIterator
 from contextlib import closing
 from pathlib import Path
@@ -13,9 +14,20 @@ import pytest
 from tests.cni.calls.runtime import Pod
 from tests.netns.kube import Cluster
 from tests.netns.node.successors import ENDED_S, GAP_S, stand_by
-from tests.netns.support import PASSWORD, Pinging, TcpFlow, attachment, netns, received_bytes, send
+from tests.netns.support import (
+    PASSWORD,
+    Pinging,
+    TcpFlow,
+    attachment,
+    counters,
+    netns,
+    received_bytes,
+    send,
+)
 from tests.waiting import until
+from weftnet.base.standby import STANDBY, SUCCESSOR, WITHDRAW
 from weftnet.cni.install import CONFLIST
+from weftnet.lab.host import weft_environment
 from weftnet.lab.lab import Lab
 
 pytestmark = netns()
@@ -56,6 +68,42 @@ async def test_a_node_is_replaced_while_it_works(lab: Lab, stream_tool: Path) ->
     assert len(host.pids("router")) == 1
     assert host.pids("router")[0] in routers
     await host.wait_established(1)
+
+
+#: A successor router that is withdrawn at the last moment: it has the descriptors, has used the
+#: keys, and has replaced the BPF programs.
+WITHDRAWN = """
+import signal, sys
+from weftnet.base.standby import WITHDRAW
+from weftnet.router import daemon, handover
+handover.Handover.confirm = lambda _: signal.raise_signal(WITHDRAW)
+sys.exit(daemon.main(sys.argv[1]))
+"""
+
+
+async def test_the_router_resumes_when_its_successor_dies(lab: Lab) -> None:
+    host, other = lab.hosts
+    (router,) = host.pids("router")
+    *_, options, _ = (await anyio.Path(f"/proc/{router}/cmdline").read_text()).split("\0")
+    argv = [sys.executable, "-P", "-c", WITHDRAWN, options]
+    environment = weft_environment() | {STANDBY: SUCCESSOR}
+
+    async def is_fast() -> bool:
+        return "fastdp" in await host.weft_status("connections")
+
+    if is_clear := not (await host.report())["Router"]["Encryption"]:
+        await until(is_fast, "the fast path")
+    async with Pinging(*lab.containers) as ping:
+        for _ in range(2):
+            with closing(host.spawn(*argv, env=environment)) as successor:
+                assert await successor.wait(ENDED_S) == -WITHDRAW, successor.describe()
+            await ping.back()
+    if is_clear:
+        await until(is_fast, "the fast path is back")
+    assert host.pids("router") == [router]
+    assert host.weft.stderr().count("resuming") == 2
+    assert "connection gone" not in other.weft.stderr()
+    assert not (await counters(other))["drop_replay"]
 
 
 @pytest.mark.smoke

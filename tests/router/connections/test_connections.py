@@ -100,6 +100,18 @@ def test_trusted_subnets_may_be_of_both_families(addr: str, taken: bool) -> None
     assert node.stats.addr == (addr if taken else "")
 
 
+def test_a_handover_waits_only_while_a_former_key_may_be_in_use() -> None:
+    first = msgspec.structs.replace(SEALED, overlaps=True)
+    node = RouterWithFakeSocket(first)
+    assert not node.connections.is_in_transition, "no frame has used this connection yet"
+    node.connect(msgspec.structs.replace(first, heard_us=True))
+    second = msgspec.structs.replace(first, conn=2, key=bytes(range(32)))
+    node.connect(second)
+    assert node.connections.is_in_transition
+    node.connect(msgspec.structs.replace(second, heard_us=True))
+    assert not node.connections.is_in_transition
+
+
 def expired(datapath: Datapath) -> int:
     return datapath.counters()[COUNTER_NAMES.index(Counter.KEYS_EXPIRED)]
 
