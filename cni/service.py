@@ -68,6 +68,7 @@ from weftnet.containers.liveness.service import ContainerLiveness
 from weftnet.containers.liveness.sources import query_sandboxes, sandboxes
 from weftnet.containers.records import Attachment
 from weftnet.containers.runtimes.path_watch import PathWatch
+from weftnet.host.files import HostFiles
 from weftnet.host.service import HostService
 from weftnet.linux import open_files
 from weftnet.linux.unix_sockets import UnixListener, listen_unix
@@ -82,6 +83,8 @@ _CALLS_MAX: Final = 1024
 #: A call holds three descriptors: its connection, and two for the namespace. The factor 2 makes
 #: calls use at most half of the descriptors that are budgeted for attachments.
 _FILES_PER_CALL: Final = 2 * 3
+#: The stub passes the namespace and its directory.
+_FDS_MAX: Final = 2
 _ACCEPT_PAUSE_S: Final = 1.0
 #: The time that calls in progress get to finish when control stops.
 _GRACE_S: Final = 1.0
@@ -193,7 +196,7 @@ class CniService:
         self._front = NetavarkFront(
             self._dispatcher, addresses, host.addresses.own, pending, for_podman
         )
-        self._server = CniServer(self._front, CallOrder(attachments.delays), served)
+        self._server = CniServer(self._front, CallOrder(attachments.delays), served, files)
         self._path = settings.socket
         self._listener: UnixListener | None = None
         with suppress(ConfigError):  # run() tries again
@@ -255,7 +258,10 @@ class CniServer:
     (:mod:`weftnet.cni.call_order`), even if its work hangs, for example on a stalled disk.
     """
 
-    def __init__(self, dispatcher: NetavarkFront, order: CallOrder, served: LastReady) -> None:
+    def __init__(
+        self, dispatcher: NetavarkFront, order: CallOrder, served: LastReady, files: HostFiles
+    ) -> None:
+        self._files = files
         self._dispatcher = dispatcher
         self._order = order
         self._served = served
@@ -297,6 +303,10 @@ class CniServer:
             async with await UNIXSocketStream.from_socket(connection) as stream:
                 with anyio.fail_after(_REQUEST_TIMEOUT_S):
                     request = await _receive(stream, fds)
+                if len(fds) == _FDS_MAX:
+                    if request.variables.get("CNI_COMMAND") == "ADD":
+                        self._files.borrow_directory(request.variables.get("CNI_NETNS", ""), fds[1])
+                    os.close(fds.pop())
                 with self._order.entered() as timer:
                     await self._respond(stream, request, fds[0] if fds else None, timer)
         except RemoteProtocolError as err:
@@ -363,7 +373,7 @@ async def _receive(stream: UNIXSocketStream, fds: list[int]) -> CniRequest:
         RemoteProtocolError: the bytes are not a valid request.
         anyio.EndOfStream, anyio.BrokenResourceError: the stub has disconnected.
     """
-    data, received = await stream.receive_fds(_CHUNK_LEN, 1)
+    data, received = await stream.receive_fds(_CHUNK_LEN, _FDS_MAX)
     fds += received
     while len(data) < LENGTH_LEN:
         data += await stream.receive(_CHUNK_LEN)

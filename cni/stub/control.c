@@ -3,6 +3,7 @@
 #define _GNU_SOURCE
 #include <errno.h>
 #include <fcntl.h>
+#include <libgen.h>
 #include <limits.h>
 #include <poll.h>
 #include <stdio.h>
@@ -68,23 +69,38 @@ static int await(const struct call *call, int fd, short events)
     }
 }
 
-/* Send the request, with the descriptor `netns` attached to its first byte unless that is -1. Return 0 or an errno. */
-static int send_request(const struct call *call, int fd, int netns)
+/*
+ * Open the network namespace and its directory; -1 stands for one that cannot be opened. With O_PATH the open has no
+ * side effect, whatever the path leads to. Control checks it. Through the directory, a node in a pod sees the mounts
+ * that do not propagate to it.
+ */
+static void open_netns(int netns[2])
 {
-    char space[CMSG_SPACE(sizeof(int))] = {0};
+    char directory[PATH_MAX];
+    const char *path = getenv("CNI_NETNS");
+    snprintf(directory, sizeof directory, "%s", path ? path : "");
+    netns[0] = open(directory, O_PATH | O_CLOEXEC);
+    netns[1] = open(dirname(directory), O_PATH | O_DIRECTORY | O_CLOEXEC);
+}
+
+/* Send the request, with the descriptors of open_netns() attached to its first byte. Return 0 or an errno. */
+static int send_request(const struct call *call, int fd, const int netns[2])
+{
+    char space[CMSG_SPACE(2 * sizeof(int))] = {0};
+    const size_t netns_len = (netns[1] < 0 ? 1 : 2) * sizeof(int);
     size_t sent = 0;
 
     while (sent < call->len) {
         struct iovec part = {request + sent, call->len - sent};
         struct msghdr message = {.msg_iov = &part, .msg_iovlen = 1};
-        if (sent == 0 && netns >= 0) {
+        if (sent == 0 && netns[0] >= 0) {
             message.msg_control = space;
-            message.msg_controllen = sizeof space;
+            message.msg_controllen = CMSG_SPACE(netns_len);
             struct cmsghdr *header = CMSG_FIRSTHDR(&message);
             header->cmsg_level = SOL_SOCKET;
             header->cmsg_type = SCM_RIGHTS;
-            header->cmsg_len = CMSG_LEN(sizeof netns);
-            memcpy(CMSG_DATA(header), &netns, sizeof netns);
+            header->cmsg_len = CMSG_LEN(netns_len);
+            memcpy(CMSG_DATA(header), netns, netns_len);
         }
         const ssize_t done = sendmsg(fd, &message, MSG_NOSIGNAL | MSG_DONTWAIT);
         if (done >= 0) {
@@ -220,7 +236,7 @@ static int connect_with_retries(const struct call *call)
 
 /* Send the request on fd and receive the response. Return 0 or an errno. On success, the response has *response_len
    bytes, which include at least a whole header. */
-static int exchange(const struct call *call, int fd, int netns, size_t *response_len)
+static int exchange(const struct call *call, int fd, const int netns[2], size_t *response_len)
 {
     int reason = send_request(call, fd, netns);
     uint8_t header[4];
@@ -242,9 +258,8 @@ static int call_control(const struct call *call, size_t *response_len)
 {
     deadline_ms = call->deadline_ms;
     responded = time_of(call, ".responded");
-    /* With O_PATH the open has no side effect, whatever the path leads to. Control checks it. */
-    const char *path = getenv("CNI_NETNS");
-    const int netns = path && *path ? open(path, O_PATH | O_CLOEXEC) : -1;
+    int netns[2];
+    open_netns(netns);
     for (;;) {
         const int fd = connect_with_retries(call);
         if (fd < 0)

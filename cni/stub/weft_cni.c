@@ -11,9 +11,9 @@
  * writes the DEL to disk, one file per container and interface, and reports success. Control runs the DELs in that
  * directory at its start and whenever a file appears.
  *
- * The first diagram shows the request, which has at most one descriptor attached to its first byte. The second shows
- * the response. A leading digit is a field's size in bytes. "length after" is the number of bytes that follow, and
- * "1 = 1" is the protocol version, which is 1. Numbers are big endian.
+ * The first diagram shows the request, whose first byte carries the descriptors of the namespace and its directory. The
+ * second shows the response. A leading digit is a field's size in bytes. "length after" is the number of bytes that
+ * follow, and "1 = 1" is the protocol version, which is 1. Numbers are big endian.
  *
  *   +----------------+---------+----------------------------------+----+---------------+
  *   | 4 length after | 1 = 1   | name NUL, NAME=value NUL ...     | NUL| configuration |

@@ -6,7 +6,8 @@ after another, until it finds the one with that nsid.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -26,8 +27,8 @@ class Namespaces:
 
     def __init__(self, host: RouteSocket, files: HostFiles) -> None:
         self._host = host
-        self._paths: dict[int, str] = {}
-        self._unread = _namespace_paths(files)
+        self._found: dict[int, Callable[[], Netns]] = {}
+        self._unread = _openers(files)
 
     def of(self, end: Link) -> Netns:
         """Open the namespace with the other end of a link.
@@ -35,27 +36,24 @@ class Namespaces:
         Raises:
             WeftError: it was not found, or cannot be opened.
         """
-        while end.peer_nsid not in self._paths:
-            if (path := next(self._unread, None)) is None:
+        while end.peer_nsid not in self._found:
+            if (opener := next(self._unread, None)) is None:
                 raise PlatformError("enter", f"the namespace behind {end.name}", "it has no path")
             try:
-                with Netns.open(path) as netns:
+                with opener() as netns:
                     nsid = nsid_of(self._host, netns.fileno())
             except WeftError:  # a process has ended, or a file is no namespace
                 continue
-            self._paths.setdefault(nsid, path)
-        return Netns.open(self._paths[end.peer_nsid or 0])
+            self._found.setdefault(nsid, opener)
+        return self._found[end.peer_nsid or 0]()
 
 
-def _namespace_paths(files: HostFiles) -> Iterator[str]:
-    """Yield the paths of the namespaces that runtimes have mounted, then those of all processes."""
-
-    def places(directory: str) -> Iterable[str]:
-        # A pod without the host's PID namespace finds the host's /proc below the host's root.
-        return dict.fromkeys((files.path(directory), f"{files.root}{directory}"))
-
+def _openers(files: HostFiles) -> Iterator[Callable[[], Netns]]:
+    """Yield a function that opens each namespace: first the mounted ones, then all processes'."""
     for directory in _NETNS_DIRECTORIES:
-        for place in places(directory):
-            yield from map(str, Path(place).glob("*"))
-    for place in places(PROC):
-        yield from process_netns_paths(place)
+        for each in Path(files.path(directory)).glob("*"):
+            yield partial(files.netns, f"{directory}/{each.name}")
+    # A pod without the host's PID namespace finds the host's /proc below the host's root.
+    for proc in dict.fromkeys((files.proc, f"{files.root}{PROC}")):
+        for path in process_netns_paths(proc):
+            yield partial(Netns.open, path)

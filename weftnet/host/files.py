@@ -9,16 +9,19 @@ host's root. It follows symbolic links as the host would.
 Files of the network namespace, such as ``/proc/sys/net`` and ``/sys/class/net``, need no
 translation: the node runs in the host's network namespace, so its own files show the host's state.
 
-dockerd may have a mount namespace of its own, as in Ubuntu's snap. The host then sees only an empty
-file at the path on which Docker has mounted a container's network namespace. In that case the
-network namespace is opened through dockerd's root directory.
+A network namespace is mounted on an empty file, and that mount may not propagate to this process.
+iproute2 7 makes ``/run/netns`` a peer group of its own, which reaches no older mount namespace,
+such as that of the node's unit or container. dockerd may have a mount namespace of its own, as in
+Ubuntu's snap. The network namespace is then opened through the root directory of process 1 or of
+dockerd. A pod sees neither process, and uses a descriptor of the directory from the CNI stub.
 
 Ref: docs/reference/commands.md#weft-launch (``--proc-path``, ``--host-root``),
-docs/protocol/docker.md#dockers-mount-namespace.
+docs/protocol/attachments.md#paths-of-namespaces, docs/protocol/docker.md#dockers-mount-namespace.
 """
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator
 from contextlib import suppress
@@ -29,7 +32,7 @@ import msgspec
 
 from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.linux.errors import NetnsError, NetnsGoneError
-from weftnet.linux.netns import Netns
+from weftnet.linux.netns import Netns, is_namespace
 from weftnet.options.common import PROC
 
 #: The limit of symbolic links in one path, as in the kernel.
@@ -46,11 +49,13 @@ class HostFiles(msgspec.Struct, frozen=True):
     """The locations of the host's files.
 
     ``root`` is the directory where the host's root is mounted, "" if it is this process's own root.
-    ``proc`` is the directory where the host's /proc is mounted.
+    ``proc`` is the directory where the host's /proc is mounted. ``lent`` has the descriptors of
+    :meth:`borrow_directory`, by the path of the directory.
     """
 
     root: str = ""
     proc: str = PROC
+    lent: dict[Path, int] = {}
 
     @classmethod
     def of(cls, root: str, proc: str) -> Self:
@@ -105,6 +110,27 @@ class HostFiles(msgspec.Struct, frozen=True):
                 remaining += target.split("/")[::-1]
         return "/".join([self.root, *resolved]) or "/"
 
+    def netns_path(self, path: str) -> str:
+        """Translate as :meth:`path`, but through process 1 if only that sees a namespace there."""
+        here = self.path(path)
+        if is_namespace(here) is False:
+            of_init = HostFiles(f"{self.proc}/1/root", self.proc).path(path)
+            return of_init if is_namespace(of_init) else here
+        return here
+
+    def borrow_directory(self, netns: str, directory_fd: int) -> None:
+        """Keep a descriptor of a namespace's directory, if this process lacks the mounts there.
+
+        A lookup from that descriptor follows the mounts of the process that has opened it. Unlike a
+        descriptor of the namespace, it does not keep an ended container's interfaces alive.
+        """
+        with suppress(ConfigError, OSError):
+            if is_namespace(self.netns_path(netns)) is False:
+                if (kept := self.lent.get(directory := Path(netns).parent)) is None:
+                    self.lent[directory] = os.dup(directory_fd)
+                else:  # Keep the number valid, because another thread may be using it.
+                    os.dup2(directory_fd, kept, inheritable=False)
+
     def netns(self, path: str) -> Netns:
         """Open the network namespace at this path of the host, or of its dockerd.
 
@@ -113,8 +139,10 @@ class HostFiles(msgspec.Struct, frozen=True):
             NetnsError, NetnsGoneError, PlatformError: as :meth:`Netns.open`.
         """
         try:
-            return Netns.open(path, at=self.path(path))
+            return Netns.open(path, at=self.netns_path(path))
         except NetnsError, NetnsGoneError:
+            if (lent := self.lent.get(Path(path).parent)) is not None:
+                return Netns.open(path, at=f"/proc/self/fd/{lent}/{Path(path).name}")
             for root in self._docker_roots() if _SANDBOX_KEY.fullmatch(path) else ():
                 try:
                     return Netns.open(path, at=HostFiles(root, self.proc).path(path))

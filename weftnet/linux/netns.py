@@ -177,6 +177,14 @@ class _NamespaceThread[T](threading.Thread):
         return self._results.pop()
 
 
+def is_namespace(path: str) -> bool | None:
+    """Return whether ``path`` leads to a namespace; None if it is missing or cannot be read."""
+    try:
+        return Path(path).stat().st_dev == NetnsId.of_caller().device
+    except OSError, ValueError:
+        return None
+
+
 def process_netns_paths(proc: str) -> list[str]:
     """Return the path of the network namespace of each process in the /proc mounted at ``proc``.
 

@@ -108,7 +108,9 @@ def test_request_contents(tmp_path: Path) -> None:
     assert request.config == given
     assert set(request.variables) == {"CNI_COMMAND", "CNI_CONTAINERID", "CNI_NETNS", "CNI_ARGS"}
     assert decode_request(encode_request(request)) == request
-    (fd,) = fds
+    fd, directory = fds
+    assert Path(f"/proc/self/fd/{directory}").readlink().name == "ns"
+    os.close(directory)
     assert os.fstat(fd).st_ino == Path("/proc/self/ns/net").stat().st_ino
     os.close(fd)
 

@@ -144,7 +144,7 @@ def netns_ident(files: HostFiles, netns: str | int) -> str:
     Raises ConfigError or OSError if the path cannot be read.
     """
     try:
-        status = os.stat(files.path(netns) if isinstance(netns, str) else netns)  # noqa: PTH116
+        status = os.stat(files.netns_path(netns) if isinstance(netns, str) else netns)  # noqa: PTH116
     except FileNotFoundError, ProcessLookupError:
         return ""
     return f"{status.st_dev}:{status.st_ino}"
