@@ -45,4 +45,4 @@ def with_our_code(environ: Mapping[str, str]) -> dict[str, str]:
     if (directory := code_directory()) in site.getsitepackages():
         return dict(environ)
     others = filter(None, environ.get("PYTHONPATH", "").split(os.pathsep))
-    return {**environ, "PYTHONPATH": os.pathsep.join([directory, *others])}
+    return {**environ, "PYTHONPATH": os.pathsep.join(dict.fromkeys([directory, *others]))}

@@ -20,9 +20,6 @@ from typing import Final, Self
 
 #: The number of keep-alives that a process sends within one watchdog time-out.
 BEATS: Final = 3
-#: The variable that holds the service manager's socket while a new node starts. Until the node is
-#: ready, NOTIFY_SOCKET names the socket of the process that launched it.
-MANAGER: Final = "WEFT_MANAGER_SOCKET"
 _CRED: Final = struct.Struct("3i")  # struct ucred: pid, uid, gid
 #: The prefix of the address of every :class:`NotifyReceiver`.
 RECEIVER_PREFIX: Final = "@weft-"
@@ -56,6 +53,12 @@ class Notifier:
 
     def send(self, **variables: str | int) -> bool:
         """Send the variables as one datagram; return True if the kernel accepted it."""
+        return self.send_as(None, **variables)
+
+    def send_as(self, pid: int | None, /, **variables: str | int) -> bool:
+        """Send on behalf of the process ``pid``, if one is given. That needs CAP_SYS_ADMIN."""
+        sender = _CRED.pack(pid or 0, os.getuid(), os.getgid())
+        ancillary = [(socket.SOL_SOCKET, socket.SCM_CREDENTIALS, sender)] if pid else []
         if not self.enabled:
             return False
         body = "\n".join(f"{key}={value}" for key, value in variables.items()).encode()
@@ -65,7 +68,7 @@ class Notifier:
                     socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
                 )
                 sock.setblocking(False)
-                sock.sendto(body, _socket_address(self._address))
+                sock.sendmsg([body], ancillary, 0, _socket_address(self._address))
         except OSError:
             return False
         return True
@@ -91,10 +94,10 @@ class Notifier:
         return self.send(WATCHDOG=1)
 
 
-def turn_to_manager() -> None:
-    """Send all further messages of this process to the socket in :data:`MANAGER`, if it is set."""
-    if address := os.environ.pop(MANAGER, ""):
-        os.environ["NOTIFY_SOCKET"] = address
+def is_background(environ: Mapping[str, str]) -> bool:
+    """Return whether a process with these variables reports to one of ours, and not to systemd."""
+    is_ours = environ.get("NOTIFY_SOCKET", "").startswith(RECEIVER_PREFIX)
+    return is_ours and "WEFT_MANAGER_SOCKET" not in environ  # 0.6.0 sets that within the unit
 
 
 def watchdog_interval_s(environ: Mapping[str, str] | None = None) -> float | None:
@@ -110,16 +113,20 @@ def watchdog_interval_s(environ: Mapping[str, str] | None = None) -> float | Non
 
 
 class NotifyReceiver:
-    """The receiver of messages from child processes. The kernel supplies each sender's PID."""
+    """The receiver of messages from child processes. The kernel supplies each sender's PID.
 
-    def __init__(self) -> None:
-        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC)
+    ``fd`` is the socket of an earlier receiver, if this one is to go on with it.
+    """
+
+    def __init__(self, fd: int | None = None) -> None:
+        self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM, fileno=fd)
         self._socket.setblocking(False)
-        self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
-        token = f"{RECEIVER_PREFIX[1:]}{os.getpid()}-{os.urandom(8).hex()}"
-        self._socket.bind("\0" + token)
+        if fd is None:
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_PASSCRED, 1)
+            token = f"{RECEIVER_PREFIX}{os.getpid()}-{os.urandom(8).hex()}"
+            self._socket.bind(_socket_address(token))
         #: The value of NOTIFY_SOCKET for the children.
-        self.address = "@" + token
+        self.address: str = "@" + self._socket.getsockname()[1:].decode()
 
     def fileno(self) -> int:
         """Return the descriptor to watch for datagrams."""

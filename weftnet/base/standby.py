@@ -27,11 +27,11 @@ EARLY: Final = "early"
 PREPARED: Final = "X_WEFT_PREPARED"
 #: The sd_notify variable by which a child says why the node is not ready. Empty means ready.
 UNREADY: Final = "X_WEFT_UNREADY"
-#: The environment variable that marks a node as the planned replacement of the running node. Its
-#: value is the running node's configured peers, as JSON. See :mod:`weftnet.cli.launch.launcher`.
+#: The environment variable for a planned replacement. Its value is the configured peers of the
+#: control that is replaced, as JSON.
 REPLACES: Final = "WEFT_REPLACES"
-#: The signal that makes a node hand over to its standby. The node does not exit at once, in case
-#: the standby fails.
+#: The signal by which a standby makes the running node hand over, between this release and 0.6.0.
+#: The node does not exit at once (:mod:`weftnet.cli.launch.succession`).
 STEP_ASIDE: Final = signal.SIGUSR1
 #: The signal that withdraws a successor router. The successor dies of it while its predecessor can
 #: still resume, and ignores it from then on. Either way, exactly one of the two routers goes on.

@@ -124,6 +124,12 @@ def queue_stderr() -> None:
     atexit.register(writer.drain)
 
 
+def drain_stderr() -> None:
+    """Wait a limited time for the queued lines, which ``execve`` would discard."""
+    if isinstance(writer := getattr(sys.stderr, "buffer", None), QueuedWriter):
+        writer.drain()
+
+
 def log_problem() -> str:
     """Return why this process's log is not being written, or "" if there is no problem."""
     writer = getattr(sys.stderr, "buffer", None)

@@ -21,9 +21,9 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from weftnet.base.sdnotify import BEATS, MANAGER, Notifier, watchdog_interval_s
+from weftnet.base.sdnotify import BEATS, Notifier, is_background, watchdog_interval_s
 
-#: The signal that ends a hung process; ``WatchdogSignal=`` in the systemd units names it too. The
+#: The signal that ends a hung process; ``WatchdogSignal=`` in the systemd unit names it too. The
 #: usual SIGABRT would dump a core.
 HANG_SIGNAL: Final = signal.SIGALRM
 _TICKS_PER_S: Final = os.sysconf("SC_CLK_TCK")
@@ -79,7 +79,7 @@ async def keeping_alive() -> AsyncIterator[None]:
         return
     # Keep one socket open, so that a process that runs out of descriptors still sends keep-alives.
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
-        keeper = _Keeper(Notifier(sock=sock), timeout_s)
+        keeper = _Keeper(Notifier(dict(os.environ), sock), timeout_s)
         try:
             yield
         finally:
@@ -99,7 +99,7 @@ class _Keeper:
         self._beat_s = timeout_s / BEATS
         self._ended = threading.Event()
         self._beat()
-        if "WATCHDOG_PID" in os.environ or MANAGER in os.environ:  # the watchdog is systemd's
+        if not is_background(os.environ):  # the watchdog is systemd's
             with suppress(RuntimeError):  # no thread can be started
                 threading.Thread(target=self._report_late, name="watchdog", daemon=True).start()
 

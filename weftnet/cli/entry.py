@@ -44,6 +44,10 @@ def main() -> int:
             from weftnet.base.stderr import queue_stderr
 
             queue_stderr()
+        elif is_node:  # like Ctrl-C, these signals must stop a starting node and restore weft.env
+            for signum in (signal.SIGTERM, signal.SIGHUP):
+                if signal.getsignal(signum) != signal.SIG_IGN:  # nohup ignores SIGHUP
+                    signal.signal(signum, lambda number, _: sys.exit(128 + number))
         if sys.argv[1:2] == ["control"]:
             with importing():
                 from weftnet.cli.errors import reporting_errors

@@ -13,7 +13,6 @@ import os
 import signal
 import sys
 from functools import partial
-from pathlib import Path
 from typing import Annotated, Final
 
 import typer
@@ -22,7 +21,7 @@ from weftnet.base.errors import ConfigError, StartRefusedError
 from weftnet.base.node_container import HOST_ROOT, in_container
 from weftnet.cli.errors import EXIT_USER_ERROR, print_error, reporting_errors
 from weftnet.cli.hints import command_first
-from weftnet.cli.tree import AS_SERVICE, COMMANDS, ENV_FILE_VARIABLE, Root
+from weftnet.cli.tree import COMMANDS, ENV_FILE_VARIABLE, INHERITED_VARIABLE, Root
 from weftnet.cli.usage import usage_problem
 
 #: The exit code for an error in a policy query, where exit code 1 means "denied".
@@ -101,22 +100,24 @@ def _run(words: list[str], failure: int) -> int:
 
 def _invoke(words: list[str], failure: int) -> int:
     command = typer.main.get_command(app)
-    role = None
+    origin = None
     try:
-        # Correct what systemd has misread in weft.env, but only for the commands that run a node: a
-        # drop-in may run others. Child processes inherit the corrected variables.
-        if words[:1] in (["launch"], ["control"], ["router"]) and (
-            path := os.environ.pop(ENV_FILE_VARIABLE, "")
-        ):
-            from weftnet.cli.launch.stored import correct_service
+        if words[:1] == ["launch"] and (record := os.environ.pop(INHERITED_VARIABLE, "")):
+            from weftnet.cli.launch.serving import resume
 
-            words, role = correct_service(words, Path(path), os.environ), AS_SERVICE
-        result = command.main(words, prog_name="weft", standalone_mode=False, obj=role)
+            return resume(record)
+        # Only the command that runs the node reads the file. A drop-in may run other commands.
+        if words[:1] == ["launch"] and (path := os.environ.pop(ENV_FILE_VARIABLE, "")):
+            from weftnet.cli.launch.plan import read_file
+
+            origin, arguments = read_file(words[1:], path)
+            words = ["launch", *arguments]
+        result = command.main(words, prog_name="weft", standalone_mode=False, obj=origin)
     except typer.TyperException as err:
         if type(err).__name__ == "NoArgsIsHelpError":  # typer does not export the class
             typer.echo(err.message)
         # A mistake in weft.env persists, so exit with the code at which systemd does not restart.
-        elif role is not None:
+        elif origin is not None:
             return print_error(StartRefusedError(_usage_error(err, words)))
         else:
             print_error(ConfigError(_usage_error(err, words)))

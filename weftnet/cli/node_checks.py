@@ -23,9 +23,9 @@ from weftnet.base.node_container import in_container
 from weftnet.cli import client, pod
 from weftnet.cli.launch import running, service
 from weftnet.cli.launch.arguments import command_line, options_of, parse
-from weftnet.cli.launch.change_checks import check_change, check_replacement
+from weftnet.cli.launch.change_checks import check_replacement, check_start
 from weftnet.cli.launch.control import with_shared
-from weftnet.cli.launch.stored import Launch, Stored
+from weftnet.cli.launch.stored import Edit, Launch, Stored
 from weftnet.containers.inventory import host_ends
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.restarts import RestartLog
@@ -103,11 +103,12 @@ class NodeUnderTest:
             return None, []
         try:
             stored = Stored()
-            launch = Launch(stored, {}, keeps=True)
+            launch = Launch(stored, Edit())
             is_stored = bool(stored.file.variables)
             if is_stored:
                 _check_start(launch.options(), launch.explicit(), launch.path)
-            is_in_foreground = self._process is not None and self._process.settings is None
+            settings = self._process and self._process.settings
+            is_in_foreground = self._process is not None and not (settings and settings.path)
             if is_in_foreground and (own := self._running_options) is not None:
                 _check_start(own, frozenset(vars(own)), "")
             options = with_shared(launch.options(), launch.explicit())
@@ -130,9 +131,9 @@ class NodeUnderTest:
         The result is None if the node does not respond.
         """
         node = self._process
-        if node is None or node.settings is None or node.has_settings(launch.settings):
+        if node is None or (own := node.settings) is None or not own.path or self.report is None:
             return None
-        return None if self.report is None else node.note
+        return node.note if own.differing(launch.settings) else None
 
     # --- processes -------------------------------------------------------------------------------
 
@@ -174,12 +175,10 @@ class NodeUnderTest:
             return failed
         if pod.in_pod() or in_container():
             return Check(_NODE, FAIL, "control does not respond", "see the log of this container")
-        units = service.units()
-        for unit in units:
-            if (reason := service.failure(unit)) is not None:
-                detail = f"{unit} has failed, or is starting again" + (reason and f": {reason}")
-                remedy = f"remove the cause that 'journalctl -u {unit}' shows, then {_LAUNCH}"
-                return Check(_NODE, FAIL, detail, remedy)
+        if (reason := service.failure()) is not None:
+            detail = f"{service.UNIT} has failed, or is starting again" + (reason and f": {reason}")
+            remedy = f"remove the cause that 'journalctl -u {service.UNIT}' shows, then {_LAUNCH}"
+            return Check(_NODE, FAIL, detail, remedy)
         if self._process is not None:
             detail = (
                 f"the node runs (pid {self._process.pid}), but control does not respond: it is "
@@ -213,7 +212,7 @@ class NodeUnderTest:
 
 def _check_start(options: LaunchOptions, given: frozenset[str], path: str) -> None:
     """Raise ConfigError if a node could not start with these options."""
-    check_change(options, given, None, path)
+    check_start(options, given, path)
     host = parse_host(options.host)
     if host and not ip_address(host).is_unspecified and not is_local(host):
         raise OptionError("--host", f"this host does not have the address {host}")

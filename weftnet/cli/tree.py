@@ -21,10 +21,10 @@ from weftnet.cli.help import help_text, summary
 from weftnet.cli.hints import command_first, joining, refuse_stray_tokens, similar
 from weftnet.options.declaration import Panel
 
-#: The value of ``context.obj`` in a command that one of our systemd units has started.
-AS_SERVICE: Final = "service"
-#: The units name their EnvironmentFile= in this variable.
+#: The variable that names the settings file to a service or a background node.
 ENV_FILE_VARIABLE: Final = "WEFT_ENV_FILE"
+#: The variable in which a supervisor passes its state to the release that it executes.
+INHERITED_VARIABLE: Final = "WEFT_INHERITED"
 
 _NODE: Final = "Node"
 _MEMBERS: Final = "Members"

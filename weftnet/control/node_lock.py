@@ -25,7 +25,8 @@ class NodeLock:
 
     With ``standby``, the node waits for that right in :meth:`wait`. Without ``standby``, entering
     the context fails while another node runs. ``replaces`` is the address and port of a Weave Net
-    router that may still be running here. ``note`` is passed to :class:`RunLock`.
+    router that may still be running here. ``note`` is passed to :class:`RunLock`. ``held`` is the
+    descriptor of the lock if this process has taken it before it executed this program.
     """
 
     def __init__(
@@ -35,14 +36,15 @@ class NodeLock:
         standby: bool,
         replaces: tuple[str, int] | None = None,
         note: str = "",
+        held: int | None = None,
     ) -> None:
-        self._lock = RunLock(control_socket, note=note)
+        self._lock = RunLock(control_socket, note=note, fd=held)
         self._standby_lock = RunLock(control_socket, STANDBY_NAME)
         self._replaces = replaces
         self._standby = standby
 
     def __enter__(self) -> NodeLock:
-        if not self._standby:
+        if not self._standby and self._lock.fd is None:
             self._lock.acquire()
         return self
 
@@ -52,7 +54,16 @@ class NodeLock:
 
     def stopped(self) -> None:
         """Record that the node ends because it was asked to."""
-        self._lock.erase_note()
+        self.write_note("")
+
+    def write_note(self, note: str) -> None:
+        """Replace the note in the lock's file."""
+        self._lock.write_note(note)
+
+    def fileno(self) -> int:
+        """Return the descriptor that keeps the lock, which this process must hold."""
+        assert self._lock.fd is not None
+        return self._lock.fd
 
     def is_taken(self) -> bool:
         """Return whether this node is a standby, and another node or router still runs here."""
@@ -81,18 +92,6 @@ class NodeLock:
     def leave(self) -> None:
         """Release the lock, so that the standby can start."""
         self._lock.release()
-
-    def take_back(self) -> bool:
-        """Retake the lock after :meth:`leave`. Return False if another node holds or awaits it."""
-        # The order of the two checks matters. A standby releases the standby lock only after it has
-        # taken the node's lock, so one of the checks always sees it.
-        if self.is_wanted() or self.is_held():
-            return False
-        try:
-            self._lock.acquire()
-        except ConfigError:
-            return False
-        return True
 
     def _port_is_free(self) -> bool:
         return self._replaces is None or not is_port_taken(self._replaces)

@@ -1,7 +1,7 @@
 """Records a node's unplanned restarts in files next to the control socket, and warns of loops.
 
-The supervisor, or the ``ExecStopPost=`` command of a systemd unit, records the end of a process in
-``control.exits``, ``router.exits`` or ``node.exits``. Each line holds the Unix time, followed by
+The supervisor, or the ``ExecStopPost=`` command of the systemd unit, records the end of a process
+in ``control.exits``, ``router.exits`` or ``node.exits``. Each line holds the Unix time, followed by
 systemd's ``$SERVICE_RESULT``, ``$EXIT_CODE`` and ``$EXIT_STATUS``:
 
     1799096412.25 signal killed KILL
@@ -29,12 +29,12 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from weftnet.base.sdnotify import RECEIVER_PREFIX
+from weftnet.base.sdnotify import is_background
 from weftnet.contract.status import Restart, rfc3339
 from weftnet.contract.warnings import NodeWarning, WarningCode
 
 _PROCESSES: Final = ("node", "control", "router")
-#: Maximum number of lines in each file. The systemd units apply the same limit.
+#: Maximum number of lines in each file. The systemd unit applies the same limit.
 _LINES_MAX: Final = 20
 _SHOWN_S: Final = 24 * 3600.0
 #: Maximum interval between two restarts of a process that count as a restart loop.
@@ -112,7 +112,7 @@ class RestartLog:
             if not any(each.at_s >= began_s for each in self._exits("node", "control")):
                 # A surviving supervisor would have recorded the end. If this node has a supervisor,
                 # the whole node must therefore have died.
-                is_supervised = os.environ.get("NOTIFY_SOCKET", "").startswith(RECEIVER_PREFIX)
+                is_supervised = is_background(os.environ)
                 self._append("node" if is_supervised else "control", "unknown")
         with suppress(OSError):
             self._running.write_text(str(time.time()), encoding="ascii")

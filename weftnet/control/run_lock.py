@@ -3,8 +3,8 @@
 ``weft launch`` holds a POSIX record lock on ``launch.lock``, next to the control socket, as long as
 it runs. The kernel releases the lock when the process ends for any reason, and reports the holder's
 pid to any process that asks. There is therefore no stale pid, and the file need not be removed.
-Child processes do not inherit the lock. Only root may open the file, because any user who could
-take the lock could keep the node from starting.
+The lock survives ``execve``, but child processes do not inherit it. Only root may open the file,
+because any user who could take the lock could keep the node from starting.
 
 One ``weft launch --standby`` may wait for that lock. While it waits, it holds ``standby.lock``. The
 running node checks that lock to learn whether a standby is ready to take over.
@@ -13,8 +13,8 @@ The holder writes its pid and a *note* into the file. The note lets a second lau
 options with those of the running node. A node that is stopped on purpose erases the note, so a note
 without a holder shows that the node has died.
 
-Two further locks in the same directory serialise commands: :data:`CHANGE_NAME` and
-:data:`REPLACE_NAME`. Their files exist only while the locks are held.
+A further lock in the same directory, :data:`CHANGE_NAME`, serialises commands. Its file exists only
+while the lock is held.
 """
 
 from __future__ import annotations
@@ -35,13 +35,8 @@ from weftnet.linux.lock_holder import lock_holder
 
 LOCK_NAME: Final = "launch.lock"
 STANDBY_NAME: Final = "standby.lock"
-#: Held by ``weft control`` when it runs as a separate service. Its only purpose is to give that
-#: process a file for its note.
-CONTROL_NAME: Final = "control.lock"
-#: Held by a command while it changes the stored options and the node.
+#: Held by a command while it starts or changes the node.
 CHANGE_NAME: Final = "change.lock"
-#: Held while the node is replaced, and while ``weft stop`` stops it.
-REPLACE_NAME: Final = "replace.lock"
 #: Pause between two attempts to take a lock that another process holds.
 _POLL_S: Final = 0.05
 _OPTION: Final = "--control-socket"
@@ -54,21 +49,22 @@ def already_running(pid: int | None) -> ConfigError:
 
 
 def not_detached(pid: int | None) -> ConfigError:
-    """Return the error for a change of a node that ``weft launch --detach`` has not started."""
+    """Return the error for a change of a node that takes no requests, such as that of a pod."""
     if in_container(pid):
         return ConfigError("the node runs in a container; create that again with other options")
-    return ConfigError(
-        "weft launch --detach has not started this node; change its options where it is started"
-    )
+    return ConfigError("this node cannot change itself; change its options where it is started")
 
 
 class RunLock:
     """The lock next to ``control_socket``, as a context manager that holds it."""
 
-    def __init__(self, control_socket: Path, name: str = LOCK_NAME, note: str = "") -> None:
+    def __init__(
+        self, control_socket: Path, name: str = LOCK_NAME, note: str = "", fd: int | None = None
+    ) -> None:
         self.path = control_socket.parent / name
         self._note = note
-        self._fd: int | None = None
+        #: The descriptor of the file while this process holds the lock.
+        self.fd = fd
 
     def acquire(self) -> None:
         """Take the lock; create its directory and file if they are missing.
@@ -81,20 +77,18 @@ class RunLock:
         """
         try:
             self.path.parent.mkdir(parents=True, exist_ok=True, mode=0o755)
-            self._fd = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            self.fd = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except OSError as err:
             raise self._no_access(err) from err
         try:
-            fcntl.lockf(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.lockf(self.fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as err:
-            pid = lock_holder(self._fd)
+            pid = lock_holder(self.fd)
             self.release()
             if not isinstance(err, BlockingIOError | PermissionError):  # EAGAIN, EACCES
                 raise self._no_access(err) from err
             raise already_running(pid) from None
-        with suppress(OSError):  # A full disk must not keep the node from starting.
-            os.ftruncate(self._fd, 0)
-            os.write(self._fd, f"{os.getpid()} {self._note}".encode() if self._note else b"")
+        self.write_note(self._note)
 
     async def wait(self) -> None:
         """Take the lock as soon as it is free.
@@ -142,15 +136,16 @@ class RunLock:
 
     def release(self) -> None:
         """Release the lock; the file stays."""
-        if self._fd is not None:
-            os.close(self._fd)
-            self._fd = None
+        if self.fd is not None:
+            os.close(self.fd)
+            self.fd = None
 
-    def erase_note(self) -> None:
-        """Record that the holder, which is this process, ends because it was asked to."""
-        if self._fd is not None:
-            with suppress(OSError):
-                os.ftruncate(self._fd, 0)
+    def write_note(self, note: str) -> None:
+        """Replace the note if this process holds the lock. "" erases it."""
+        if self.fd is not None:
+            with suppress(OSError):  # A full disk must not keep the node from running.
+                os.ftruncate(self.fd, 0)
+                os.pwrite(self.fd, f"{os.getpid()} {note}".encode() if note else b"", 0)
 
     def has_note(self) -> bool:
         """Return whether the present or the last holder has left a note."""
@@ -173,9 +168,8 @@ class RunLock:
         Raises:
             ConfigError: another process holds the lock, or this process cannot access the file.
         """
-        for name in (STANDBY_NAME, CONTROL_NAME):
-            with suppress(ConfigError):  # If the lock is held, its holder still needs the file.
-                RunLock(self.path, name)._remove()
+        with suppress(ConfigError):  # If the lock is held, its holder still needs the file.
+            RunLock(self.path, STANDBY_NAME)._remove()
         self._remove()
 
     def _remove(self) -> None:

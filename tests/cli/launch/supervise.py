@@ -13,7 +13,8 @@ from pathlib import Path
 import anyio
 
 from weftnet.base import log
-from weftnet.cli.launch.supervisor import Supervisor
+from weftnet.base.importing import with_our_code
+from weftnet.cli.launch.supervisor import Commands, Supervisor
 from weftnet.control.restarts import RestartLog
 
 
@@ -40,8 +41,7 @@ if __name__ == "__main__":
     log.setup("debug")
     ready_file = os.environ.get("READY_FILE")
     supervisor = Supervisor(
-        json.loads(sys.argv[1]),
-        json.loads(sys.argv[2]),
+        Commands(json.loads(sys.argv[1]), json.loads(sys.argv[2]), with_our_code(os.environ)),
         lock=_TakenLock() if "STANDS_BY" in os.environ else None,
         ready_file=Path(ready_file) if ready_file else None,
         hang_s=float(os.environ.get("HANG_S", "30")),

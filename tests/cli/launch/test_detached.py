@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.native.namespace import in_new_netns
-from weftnet.cli.launch import runners
+from weftnet.cli.launch import launcher
 from weftnet.cli.launch.arguments import command_line, given
 from weftnet.cli.main import main
 from weftnet.options.node import LaunchOptions
@@ -38,7 +38,7 @@ def test_only_non_default_options_are_saved(
 def test_an_additional_node_in_the_background(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(runners, "LOG", tmp_path / "log")
+    monkeypatch.setattr(launcher, "LOG", tmp_path / "log")
     socket, api = f"--control-socket={tmp_path}/router.sock", f"--http-addr={tmp_path}/weave.sock"
     launch = ["launch", "--detach", socket, api, f"--db-prefix={tmp_path}/weft-"]
     assert main([*launch, "--name=01:00:00:00:00:01"]) == 1

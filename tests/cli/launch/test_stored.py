@@ -8,7 +8,7 @@ import pytest
 import typer
 
 from weftnet.base.errors import ConfigError
-from weftnet.cli.launch.stored import Launch, Stored
+from weftnet.cli.launch.stored import Edit, Launch, Stored
 from weftnet.cli.main import app
 from weftnet.options.node import LaunchOptions
 
@@ -53,10 +53,10 @@ def test_changes(tmp_path: Path, typed: str, stored: str, changes: list[str]) ->
 def test_an_upgrade_removes_the_option_for_snooping(tmp_path: Path, word: str) -> None:
     path = tmp_path / "weft.env"
     path.write_text(before := f'# ours\nWEFT_ARGS="--mtu 1400 {word} h2"\n')
-    upgrade = Launch(Stored(path), {}, keeps=True)
+    upgrade = Launch(stored := Stored(path), Edit())
     upgrade.save()
     assert path.read_text() == '# ours\nWEFT_ARGS="--mtu 1400 h2"\n'
-    upgrade.restore()
+    stored.restore()
     assert path.read_text() == before
 
 

@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, nullcontext
-
 import typer
 
 from weftnet.base import log
 from weftnet.cli.commands.launch import LegacyCommand, print_only
-from weftnet.cli.launch import running
-from weftnet.cli.launch.arguments import explicit, typed_in
+from weftnet.cli.launch.arguments import explicit
 from weftnet.cli.launch.control import run_control, with_shared
 from weftnet.cli.launch.host_checks import check_kernel, check_take_over
 from weftnet.cli.options import takes
 from weftnet.cli.processes import replace_process, router_argv, with_named_addresses
 from weftnet.cli.terminal import notify
-from weftnet.cli.tree import AS_SERVICE
-from weftnet.control.run_lock import CONTROL_NAME, RunLock
 from weftnet.linux.settings import neighbours
-from weftnet.options.node import ControlOptions, LaunchOptions, RouterOptions
+from weftnet.options.node import ControlOptions, RouterOptions
 
 app = typer.Typer()
 
@@ -58,25 +53,10 @@ def control(options: ControlOptions, context: typer.Context) -> None:
         check_kernel()
         check_take_over(options)
         # Treat the port as set by the user, so that the port of the host's inviter does not replace
-        # it (see weftnet.options.shared). The router runs as a separate service, and would keep its
+        # it (see weftnet.options.shared). The router runs separately, and would keep its
         # own port.
         options = with_shared(options, explicit(context) | {"port"})
-        with _recording_options(options, context):
-            run_control(with_named_addresses(options, explicit(context)))
-
-
-def _recording_options(
-    options: ControlOptions, context: typer.Context
-) -> AbstractContextManager[object]:
-    """Return a lock whose file records the options of ``weft control``, if it runs as a service.
-
-    Other commands read that record (:class:`weftnet.cli.launch.running.Note`), as they do for a
-    node of ``weft launch``.
-    """
-    if context.obj != AS_SERVICE:
-        return nullcontext()
-    note = running.describe(LaunchOptions(**vars(options)), typed_in(context))
-    return RunLock(options.control_socket, CONTROL_NAME, note)
+        run_control(with_named_addresses(options, explicit(context)))
 
 
 @app.command(help=_ROUTER)

@@ -5,37 +5,40 @@ Ref: docs/reference/commands.md#weft-launch, docs/operate/service.md#start-and-s
 
 from __future__ import annotations
 
-import logging
 import os
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import anyio
+import msgspec
 import typer
 from typer.core import TyperCommand
 
 from weftnet.base import log
-from weftnet.base.errors import ConfigError, OptionError
+from weftnet.base.errors import OptionError
+from weftnet.base.standby import REPLACES
 from weftnet.cli.commands.about import print_version
 from weftnet.cli.hints import refuse_stray_tokens, refuse_tokens
 from weftnet.cli.launch import running
-from weftnet.cli.launch.arguments import explicit, typed_in
+from weftnet.cli.launch.arguments import command_line, explicit, given, typed_in
 from weftnet.cli.launch.control import refusing_mistakes, with_shared
-from weftnet.cli.launch.host_checks import check_kernel, check_mtu, check_take_over
+from weftnet.cli.launch.host_checks import check_host, check_kernel, check_mtu
+from weftnet.cli.launch.plan import Origin, Plan, take_password
 from weftnet.cli.launch.stored import TURNED_OFF, Launch, Stored
+from weftnet.cli.launch.supervisor import Companion, Supervisor
 from weftnet.cli.legacy import strip_legacy
 from weftnet.cli.options import takes
-from weftnet.cli.processes import control_argv, router_argv, with_named_addresses
 from weftnet.cli.terminal import notify
-from weftnet.cli.tree import AS_SERVICE
+from weftnet.control.node_lock import NodeLock
+from weftnet.control.password import refuse_peers
+from weftnet.control.restarts import RestartLog
 from weftnet.options.common import DEFAULT_CONTROL_SOCKET
 from weftnet.options.node import ControlOptions, LaunchOptions, parse_host
-from weftnet.options.settings import LAUNCHED_WITH
+from weftnet.options.settings import LAUNCHED_WITH, Settings
 
 if TYPE_CHECKING:
     from weftnet.members.tokens import Token
-
-logger = logging.getLogger(__name__)
 
 app = typer.Typer()
 
@@ -108,88 +111,95 @@ def launch(options: LaunchOptions, context: typer.Context) -> None:
         options, token = joining.take_token(options)
     refuse_tokens(options.peers or ())
     # Only the host's own node has stored options. A node with another control socket is an
-    # additional node. A service or pod has received its settings already (see _is_managed).
+    # additional node.
     has_stored = options.control_socket == DEFAULT_CONTROL_SOCKET and os.geteuid() == 0
     if options.detach:
         from weftnet.cli.launch.detach import detach
 
-        _take_password(options)
+        take_password(options)
         detach(options, context, token, has_stored=has_stored)
     elif options.as_json:
         raise OptionError("--json", "this option needs --detach")
     elif token is not None and not options.standby and running.is_running(options):
         joining.join_running(options, context, token)
-    elif not has_stored or options.no_stored_options or _is_managed(options, context):
+    elif isinstance(context.obj, Origin):  # the arguments come from the settings file
+        _supervise(options, explicit(context), context, token, context.obj)
+    elif not has_stored or options.no_stored_options or options.kubernetes:
         if options.static and not (token or options.password or LAUNCHED_WITH in os.environ):
-            from weftnet.control.password import refuse_peers
-
             refuse_peers(options)
-        _supervise(options, explicit(context), context, token)
+        origin = Origin.here(command_line(given(options, typed_in(context))))
+        _supervise(options, explicit(context), context, token, origin)
     else:
-        inherited = running.foreground_options(options.control_socket) if options.standby else {}
-        planned = Launch.of(context, options, Stored(), inherited)
-        options = _with_stored(options, planned, has_token=token is not None)
-        log.setup(options.log_level, options.log_format)
-        _supervise(options, planned.explicit(), context, token)
+        _supervise_with_stored(options, context, token)
 
 
-def _is_managed(options: LaunchOptions, context: typer.Context) -> bool:
-    return options.kubernetes or context.obj == AS_SERVICE
-
-
-def _supervise(
-    options: LaunchOptions, given: frozenset[str], context: typer.Context, token: Token | None
+def _supervise_with_stored(
+    options: LaunchOptions, context: typer.Context, token: Token | None
 ) -> None:
-    """Run a node in the foreground. ``given`` are the field names of the options that are set."""
-    from weftnet.cli.launch.supervisor import Supervisor
-    from weftnet.control.node_lock import NodeLock
-    from weftnet.control.restarts import RestartLog
-    from weftnet.migration.conflicts import check_devices
-
-    with refusing_mistakes():
-        parse_host(options.host)  # Otherwise both children would report the mistake.
-        check_mtu(options)
-        _take_password(options)
-    check_take_over(options)
-    if not options.adopt:
-        check_devices(options.capture, options.bridge)
-    if token is not None:
-        from weftnet.cli.launch import joining
-
-        joining.join_before_start(options, given, token)
-    options = with_shared(options, given)
-    replaces = (options.host, options.port) if options.adopt else None
-    note = running.describe(options, typed_in(context))
-    with NodeLock(
-        options.control_socket, standby=options.standby, replaces=replaces, note=note
-    ) as lock:
-        supervisor = Supervisor(
-            control_argv(with_named_addresses(options, given)),
-            router_argv(options),
-            lock=lock,
-            ready_file=options.ready_file,
-            serves_pods=options.kubernetes,
-            restarts=RestartLog(options.control_socket),
-        )
-        if code := anyio.run(supervisor.run):
-            raise typer.Exit(code)
-        lock.stopped()
-
-
-def _with_stored(options: LaunchOptions, planned: Launch, *, has_token: bool) -> LaunchOptions:
-    """Return the options of a foreground launch, merged with the stored ones. Stores nothing."""
-    from weftnet.control.password import refuse_peers
-
+    """Run a node in the foreground with its own options and the stored ones. Stores nothing."""
+    inherited = running.foreground_options(options.control_socket) if options.standby else {}
+    planned = Launch.of(context, options, Stored(), inherited)
     for message in planned.describe(is_stored=False):
         notify(*message)
+    origin = Origin.here([], planned.path)
     # A user's own unit may not set WEFT_ENV_FILE, so record the settings here.
     if "NOTIFY_SOCKET" in os.environ:
         os.environ.update(planned.settings.to_environ())
     planned.check_state_stays(is_running=options.standby)
     found = replace(planned.options(), password=options.password or planned.options().password)
-    if planned.adds_peers(options) and not (has_token or found.password):
+    if planned.adds_peers(options) and not (token or found.password):
         refuse_peers(found)
-    return found
+    if options.password or {*planned.changed()} - {"standby"}:  # the file is not all that counts
+        take_password(found)
+        found, origin = replace(found, password=None), Origin.here(planned.arguments)
+    log.setup(found.log_level, found.log_format)
+    _supervise(found, planned.explicit(), context, token, origin, planned.settings)
+
+
+def _supervise(
+    options: LaunchOptions,
+    fields: frozenset[str],
+    context: typer.Context,
+    token: Token | None,
+    origin: Origin,
+    settings: Settings | None = None,
+) -> None:
+    """Run a node in the foreground. ``fields`` are the field names of the options that are set."""
+    with refusing_mistakes():
+        parse_host(options.host)  # Otherwise both children would report the mistake.
+        check_mtu(options)
+        take_password(options)
+    check_host(options)
+    if token is not None:
+        from weftnet.cli.launch import joining
+
+        joining.join_before_start(options, fields, token)
+    if not origin.path:
+        origin, settings = Origin.here(origin.words), Settings.of(origin.words, {})
+    settings = settings or Settings.from_environ(os.environ)
+    assert settings is not None
+    plan = Plan.of(origin, options, fields, typed_in(context), settings)
+    replaces = (options.host, with_shared(options, fields).port) if options.adopt else None
+    note = msgspec.json.encode(plan.note).decode()
+    with NodeLock(
+        options.control_socket, standby=options.standby, replaces=replaces, note=note
+    ) as lock:
+        restarts = RestartLog(options.control_socket)
+        supervisor = Supervisor(
+            plan.commands, lock, options.ready_file, options.kubernetes, restarts=restarts
+        )
+        companions: list[Companion] = []
+        if not options.kubernetes:  # the DaemonSet changes a pod, by starting another one
+            from weftnet.cli.launch.serving import Server
+
+            companions.append(Server(supervisor, plan, lock, options.ready_file).run)
+        if REPLACES in os.environ and options.standby:
+            from weftnet.cli.launch.succession import succeed
+
+            companions.append(partial(succeed, supervisor, options.control_socket))
+        if code := anyio.run(supervisor.run, *companions):
+            raise typer.Exit(code)
+        lock.stopped()
 
 
 def print_only(options: ControlOptions) -> bool:
@@ -201,15 +211,3 @@ def print_only(options: ControlOptions) -> bool:
 
         typer.echo(peer_name(options))
     return options.version or options.print_peer_name
-
-
-def _take_password(options: LaunchOptions) -> None:
-    """Move a password from the command line to the environment for the child processes."""
-    if options.password is None:
-        return
-    if options.password_file is not None:
-        raise ConfigError(
-            "--password: cannot be combined with --password-file; use only one of them"
-        )
-    os.environ["WEAVE_PASSWORD"] = options.password
-    logger.warning("--password shows in the process list; use --password-file")

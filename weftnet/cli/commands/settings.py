@@ -11,19 +11,20 @@ import json
 import os
 import shlex
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Final
 
 import typer
 
-from weftnet.base.errors import OptionError
+from weftnet.base.errors import ConfigError, OptionError
 from weftnet.cli import options as opt
 from weftnet.cli.hints import refuse_tokens, similar
-from weftnet.cli.launch import converge, interrupts, runners, running, service
+from weftnet.cli.launch import converge, running, service
 from weftnet.cli.launch.arguments import Words, given, options_of, parse, storable, typed_in
-from weftnet.cli.launch.stored import PASSWORDS, Launch, Stored
+from weftnet.cli.launch.request import UNSTORED, Request
+from weftnet.cli.launch.stored import PASSWORDS, Edit, Launch, Stored
 from weftnet.cli.terminal import notify
 from weftnet.cli.tree import ENV_FILE_VARIABLE
 from weftnet.control.password import forgotten_password, refuse_peers, uses_host_keys
@@ -45,8 +46,8 @@ _REFUSED: Final = (ONCE - {"no_password"}) | {
 
 _SET = """
 Change single options and peers of this host's node, and keep all others. It takes the options of
-weft launch (see weft help options), and stores them in /etc/weft/weft.env. A running node restarts
-without a pause in traffic. If the new node does not become ready, nothing changes.
+weft launch (see weft help options), and stores them in /etc/weft/weft.env. A running node replaces
+its processes without a pause in traffic. If the new ones do not become ready, nothing changes.
 
 Without arguments, show the node's current options, peers and variables.
 
@@ -60,7 +61,7 @@ Examples:
 _RELOAD = """
 Apply /etc/weft/weft.env and the installed release to a running node, without a pause in traffic.
 weft.service and the package's upgrade run this command. It does not start a stopped node. It does
-not touch a node that runs in the foreground, in a container, or from another installation.
+not touch a node that runs from another installation.
 
 Examples:
   weft reload
@@ -98,19 +99,24 @@ def set_options(
     refuse_tokens(options.peers or ())
     changes = _removals(unset or (), words or (), no_password=options.no_password)
     changes |= given(options, typed_in(context))
-    with converge.one_at_a_time(DEFAULT_CONTROL_SOCKET):
-        runner = _find_runner()
-        idle = runners.for_start(DEFAULT_CONTROL_SOCKET, is_hosts_own=True)
-        converge.keep_unstored(runner or idle)
-        file = Stored()
-        changes["peers"] = _peers(file, options.peers or (), remove_peer or ())
-        launch = Launch(file, changes, keeps=True, no_password=options.no_password)
+
+    def edited(stored: Stored | None, own_words: Sequence[str] = ()) -> Launch:
+        before = Launch(stored, Edit(), own_words).before.get("peers", [])
+        changes["peers"] = _peers(before, options.peers or (), remove_peer or ())
+        launch = Launch(stored, Edit(changes, no_password=options.no_password), own_words)
         _check_removals(launch, [field for field, each in changes.items() if not each])
         if launch.adds_peers(options):
             refuse_peers(launch.options())
-        if runner is None:
-            _check_encryption(launch)
-        outcome = converge.update(launch, runner) if runner else converge.store(launch, idle)
+        return launch
+
+    with converge.one_at_a_time(DEFAULT_CONTROL_SOCKET):
+        if (found := _find_node()) is not None:
+            outcome = _update(*found, edited)
+        elif running.is_running(LaunchOptions()):
+            raise not_detached(None)
+        else:
+            _check_encryption(launch := edited(Stored()))
+            outcome = converge.store(launch)
     if as_json:
         outcome.print_json()
 
@@ -118,59 +124,62 @@ def set_options(
 @app.command(help=_RELOAD)
 def reload() -> None:
     """Apply the settings file and the installed release to the running node."""
-    if (path := os.environ.get(ENV_FILE_VARIABLE)) and (main_pid := os.environ.get("MAINPID")):
-        from weftnet.cli.launch.unit_reload import reload_unit
-
-        # Exit successfully on SIGTERM. That signal means that the unit is being stopped, and an
-        # error would leave the unit in the state "failed".
-        with suppress(SystemExit), interrupts.unwinding():
-            if not reload_unit(int(main_pid), Path(path)):
-                raise typer.Exit(1)
+    is_in_unit = ENV_FILE_VARIABLE in os.environ and "MAINPID" in os.environ
+    if not is_in_unit:
+        service.enter_host_mounts()
+        _forget_variables()
+    if (found := _find_node()) is None:
+        if is_in_unit:
+            raise ConfigError("the node has ended, or has another --control-socket; restart it")
         return
-    service.enter_host_mounts()
-    # Check without the lock first, because taking the lock would leave its directory behind.
-    if _own_runner() is None:
-        return
-    _forget_variables()
-    with converge.one_at_a_time(DEFAULT_CONTROL_SOCKET):
-        if (runner := _own_runner()) is not None:
-            converge.keep_unstored(runner)
-            launch = Launch(Stored(), {}, keeps=True)
-            outcome = converge.update(launch, runner)
-            is_service = isinstance(runner, runners.Services) and service.hands_over(runner.units)
-            if is_service and outcome.node == "kept":
-                runner.replace(launch)  # the unit's ExecStart= may now name another installation
+    node, control_socket = found
+    if not is_in_unit and service.runs(node.pid):
+        if service.hands_over():  # only the unit knows which installation the node is to run
+            service.reload()
+            notify("the node runs the installed release with its settings; see weft status")
+            return
+    elif not is_in_unit:
+        is_ours = node.interpreter().parent == Path(sys.executable).parent
+        if not is_ours or not (node.takes_requests or node.is_in_background()):
+            return
+    _update(node, control_socket, lambda file, words: Launch(file, Edit(), words), is_in_unit)
 
 
-def _own_runner() -> runners.Runner | None:
-    """Return the runner of the host's node; None if it is a process of another installation.
-
-    The runner is the object that starts and replaces the node (:mod:`weftnet.cli.launch.runners`).
-    """
-    runner = runners.find_running(DEFAULT_CONTROL_SOCKET, is_hosts_own=True)
-    if isinstance(runner, runners.Background) and runner.node is not None:
-        return runner if runner.node.interpreter().parent == Path(sys.executable).parent else None
-    return runner
+def _find_node() -> tuple[running.Node, Path] | None:
+    """Return the host's node and its control socket, which the stored options may name."""
+    if (node := running.find(path := DEFAULT_CONTROL_SOCKET)) is None:
+        with suppress(ConfigError):
+            path = options_of(parse(Stored().file.arguments)).control_socket
+            node = running.find(path)
+    return None if node is None else (node, path)
 
 
-def _find_runner() -> runners.Runner | None:
-    """Return the runner of the host's node; None if the node is down.
-
-    Raises:
-        ConfigError: a node runs, but neither our units nor ``--detach`` started it.
-    """
-    runner = runners.find_running(DEFAULT_CONTROL_SOCKET, is_hosts_own=True)
-    if runner is None and running.is_running(LaunchOptions()):
-        node = running.find(DEFAULT_CONTROL_SOCKET)
-        raise not_detached(node and node.pid)
-    return runner
+def _update(
+    node: running.Node,
+    control_socket: Path,
+    edited: Callable[[Stored | None, Sequence[str]], Launch],
+    is_in_unit: bool = False,
+) -> converge.Outcome:
+    """Have the node apply the result of ``edited``, which gets its file and its own arguments."""
+    with converge.turn_at(node, control_socket, dict(os.environ)) as turn:
+        settings = turn.greeting.note.settings
+        path = settings.path if settings else ""
+        stored = Stored(Path(path) if is_in_unit else None) if path else None
+        launch = edited(stored, turn.greeting.words)
+        request = Request(launch.edit, moves=is_in_unit or node.is_in_background())
+        outcome = converge.update(launch, turn, request, node.note, is_service=False)
+    if launch.changed() and not path:
+        notify(
+            f"{service.WARNING}the node has its options from its command line, so this change "
+            "lasts only until it stops; make it there too"
+        )
+    return outcome
 
 
 def _forget_variables() -> None:
-    """Unset the caller's variables that set options, or the launch would treat them as changes."""
-    for option in _DECLARED.values():
-        if option.variable and not option.pod:
-            os.environ.pop(option.variable, None)
+    """Unset the caller's variables that configure a node, since only the node's own ones count."""
+    for name in {*os.environ, *UNSTORED} - {*converge.node_environ()}.difference(UNSTORED):
+        os.environ.pop(name, None)
 
 
 def _removals(unset: Sequence[str], words: Sequence[str], *, no_password: bool) -> Words:
@@ -191,8 +200,7 @@ def _removals(unset: Sequence[str], words: Sequence[str], *, no_password: bool) 
     return {field: [] for field in (*found, *(PASSWORDS if no_password else ()))}
 
 
-def _peers(file: Stored, added: Sequence[str], removed: Sequence[str]) -> list[str]:
-    before = file.words().get("peers", [])
+def _peers(before: Sequence[str], added: Sequence[str], removed: Sequence[str]) -> list[str]:
     for peer in removed:
         if peer not in before:
             notify(f"{service.WARNING}{peer} is no stored peer; weft forget removes other targets")
@@ -226,8 +234,8 @@ def _show(as_json: bool) -> None:
         words = {f: each for f, each in own.items() if f in typed or each != usual.get(f)}
         variables = node.settings.variables() if node.settings else []
     else:
-        launch = Launch(file := Stored(), {}, keeps=True)
-        words, variables = file.words(), launch.settings.variables()
+        launch = Launch(Stored(), Edit())
+        words, variables = launch.before, launch.settings.variables()
         state = "does not run" if node is None else "has not recorded its launch"
         notify(f"the node {state}; these are the settings in {launch.path}")
     peers = words.pop("peers", [])

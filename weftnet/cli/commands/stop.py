@@ -7,23 +7,19 @@ import select
 import signal
 import socket
 import struct
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
-from functools import partial
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
 from weftnet.base.errors import AccessDeniedError, ConfigError
 from weftnet.base.node_container import in_container
 from weftnet.cli import pod
-from weftnet.control.run_lock import REPLACE_NAME, RunLock
+from weftnet.control.run_lock import RunLock
 from weftnet.linux.lock_holder import removed_lock_holder
 from weftnet.linux.syscalls import pidfd_open, pidfd_send_signal
 
 QUIET_S: Final = 1.0
 TIMEOUT_S: Final = 20.0
-_RESTARTING: Final = "weft: waiting for the node's restart to end"
 _CREDENTIALS: Final = struct.Struct("3i")  # struct ucred: pid, uid, gid
 
 
@@ -41,28 +37,6 @@ def stop(
     Raises:
         ConfigError: the user may not stop the process, or it does not exit within ``timeout_s``.
     """
-    with _between_restarts(control_socket, notify):
-        return _stop(control_socket, notify, quiet_s, timeout_s)
-
-
-@contextmanager
-def _between_restarts(control_socket: Path, notify: Callable[[str], None]) -> Iterator[None]:
-    """Wait until a running restart has ended, and keep another from starting during the block.
-
-    In a restart by handover, the old and the new node run at the same time, and a stop would end
-    only one of them.
-    """
-    lock = RunLock(control_socket, REPLACE_NAME)
-    with ExitStack() as held:
-        if lock.path.parent.is_dir():
-            with suppress(ConfigError):  # a full or read-only /run must not prevent a stop
-                held.enter_context(lock.in_turn(lambda _: notify(_RESTARTING)))
-        yield
-
-
-def _stop(
-    control_socket: Path, notify: Callable[[str], None], quiet_s: float, timeout_s: float
-) -> bool:
     while (pid := node_pid(control_socket)) is not None:
         if pid <= 0:
             raise ConfigError("stop: the node runs in another pid namespace; stop it from there")
@@ -88,9 +62,7 @@ def require_stoppable(command: str, control_socket: Path, *, force: bool = False
     Raises:
         ConfigError: the node runs in a container.
     """
-    with _between_restarts(control_socket, partial(print, file=sys.stderr)):
-        pid = node_pid(control_socket)
-    if pid is None:
+    if (pid := node_pid(control_socket)) is None:
         return
     if pid <= 0:
         reason = "the node runs in another pid namespace; stop it from there first"
@@ -118,12 +90,12 @@ def refuse_if_unsupervised(control_socket: Path) -> None:
     """Refuse to stop a control process that ``weft launch`` did not start.
 
     Raises:
-        ConfigError: such a process runs. Its service manager would start it again.
+        ConfigError: such a process runs. Whatever has started it may start it again.
     """
     if (pid := control_pid(control_socket)) is not None:
         raise ConfigError(
-            f"stop: weft launch did not start this node (control is process {pid}); with the "
-            "systemd units for control and router, run systemctl stop weft-control weft-router"
+            f"stop: weft launch did not start this node (control is process {pid}); stop control "
+            "and the router where you have started them"
         )
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 import os
 import signal
-import subprocess
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import ExitStack, suppress
 from typing import Final
 
 import anyio
@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 
 
 class Child:
-    """A running process. Create it with :meth:`start`, and await :meth:`wait` at the end.
+    """A child of this process. Create it with :meth:`start`, and await :meth:`wait` at the end.
 
     The child gets its own process group, so that a Ctrl-C in the terminal reaches only the
     supervisor, which then stops its children in order. The kernel kills the child when the
@@ -36,17 +36,17 @@ class Child:
     the supervisor's standard output and standard error.
     """
 
-    def __init__(self, process: subprocess.Popen[bytes]) -> None:
-        self._process = process
+    def __init__(self, pid: int, activation: int | None = None) -> None:
+        self.pid = pid
         #: Whether the watchdog has ended the child.
         self.has_hung = False
+        #: The child's last report of why it cannot run.
+        self.error = ""
+        self._status: int | None = None
+        self._activation = activation
         self._keep_alives = Trigger()
-        try:
-            self._pidfd = pidfd_open(process.pid)
-        except OSError:
-            with process:
-                process.kill()
-            raise
+        self._waiting = anyio.Lock()
+        self._pidfd = pidfd_open(pid)
 
     @classmethod
     def start(cls, argv: Sequence[str], environ: Mapping[str, str], *, standby: str = "") -> Child:
@@ -59,44 +59,54 @@ class Child:
         Raises:
             OSError: the program cannot be executed, or the host lacks the resources for a process.
         """
-        environ = {**environ, PARENT: str(os.getpid())}
-        process = subprocess.Popen(
-            argv,
-            stdin=subprocess.PIPE if standby else subprocess.DEVNULL,
-            env={**environ, STANDBY: standby} if standby else environ,
-            process_group=0,
-        )
-        return cls(process)
-
-    @property
-    def pid(self) -> int:
-        """Process id of the child."""
-        return self._process.pid
+        environ = {**environ, PARENT: str(os.getpid()), **({STANDBY: standby} if standby else {})}
+        with ExitStack() as undo:
+            stdin, activation = os.pipe() if standby else (os.open(os.devnull, os.O_RDONLY), None)
+            if activation is not None:
+                undo.callback(os.close, activation)
+            try:
+                dup = [(os.POSIX_SPAWN_DUP2, stdin, 0)]
+                pid = os.posix_spawn(argv[0], list(argv), environ, file_actions=dup, setpgroup=0)
+            finally:
+                os.close(stdin)
+            undo.callback(os.waitpid, pid, 0)
+            undo.callback(os.kill, pid, signal.SIGKILL)
+            child = cls(pid, activation)
+            undo.pop_all()
+        return child
 
     @property
     def alive(self) -> bool:
         """True until the child's exit is noticed."""
-        return self._process.returncode is None
+        return self._status is None
+
+    @property
+    def is_on_standby(self) -> bool:
+        """True while the child waits for :meth:`begin`."""
+        return self._activation is not None
 
     def begin(self) -> None:
         """Activate a child that is on standby."""
-        if self._process.stdin is not None:
-            self._process.stdin.close()
+        if self._activation is not None:
+            os.close(self._activation)
+            self._activation = None
 
     async def wait(self) -> int:
-        """Wait for the exit; return the exit status, or minus the signal that killed it.
-
-        The call may be cancelled and repeated, but only one task may wait at a time.
-        """
-        while self._process.returncode is None:
-            await anyio.wait_readable(self._pidfd)
-            if self._process.poll() is not None:
+        """Wait for the exit; return the exit status, or minus the signal that killed it."""
+        async with self._waiting:
+            if self._status is None:
+                await anyio.wait_readable(self._pidfd)
+                self._status = 0
+                with suppress(ChildProcessError):  # the node's starter may ignore SIGCHLD
+                    _, status = os.waitpid(self.pid, 0)  # noqa: ASYNC222 (it has exited)
+                    self._status = os.waitstatus_to_exitcode(status)
                 os.close(self._pidfd)
-        return self._process.returncode
+                self.begin()
+            return self._status
 
     def signal(self, signum: signal.Signals) -> None:
         """Send a signal, unless the child has exited."""
-        if self._process.returncode is None:
+        if self.alive:
             pidfd_send_signal(self._pidfd, signum)
 
     async def stop(self, grace_s: float) -> bool:
@@ -146,3 +156,13 @@ class Child:
         self.signal(signal.SIGKILL)
         await anyio.sleep(timeout_s)
         log.error("child does not end, and cannot be replaced; check the disks", extra=fields)
+
+
+def describe_exit(status: int) -> str:
+    """Return a result of :meth:`Child.wait` in words."""
+    if status >= 0:
+        return f"exit status {status}"
+    try:
+        return signal.Signals(-status).name
+    except ValueError:
+        return f"signal {-status}"

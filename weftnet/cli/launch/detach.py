@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING
 import typer
 
 from weftnet.base.errors import ConfigError
-from weftnet.cli.launch import converge, joining, runners, running, service
+from weftnet.cli.launch import converge, joining, running, service
 from weftnet.cli.launch.converge import Outcome
 from weftnet.cli.launch.host_checks import check_mtu, check_take_over
+from weftnet.cli.launch.request import UNSTORED, Request
 from weftnet.cli.launch.stored import Launch, Stored
 from weftnet.cli.legacy import variable_warnings
 from weftnet.cli.terminal import notify
@@ -44,13 +45,15 @@ def detach(
         notify(line)
     if options.standby:
         raise ConfigError("--detach: cannot be combined with --standby; omit one of them")
+    environ, summary = converge.node_environ(), ""
     with converge.one_at_a_time(options.control_socket):
         launch = Launch.of(context, options, Stored() if has_stored else None)
         own = launch.options()
         if token is None and launch.adds_peers(options):
             refuse_peers(own)
-        if runner := runners.find_running(own.control_socket, is_hosts_own=has_stored):
-            outcome = converge.update(launch, runner)
+        node = running.find(own.control_socket)
+        if node is not None and (node.is_in_background() or service.runs(node.pid)):
+            outcome = _update(node, launch, environ)
             joined = None if token is None else joining.ask_node(own, token)
         elif running.is_running(own):
             _join_or_confirm(options, context, launch, token)
@@ -58,13 +61,9 @@ def detach(
         else:
             check_take_over(own)
             joined = None if token is None else joining.join_stopped(own, launch.explicit(), token)
-            runner = runners.for_start(own.control_socket, is_hosts_own=has_stored)
-            outcome = converge.start(launch, runner)
-        outcome.changed |= has_stored and service.enable()
-        if outcome.node == "started":
-            converge.check_applied(launch)
-    if outcome.node == "started":
-        notify(runner.summary)
+            outcome, summary = converge.start(launch, environ)
+    if summary:
+        notify(summary)
         # The node logs these warnings too, but nobody reads the log of a detached launch.
         for line in find_dependents(options):
             notify(line)
@@ -78,10 +77,22 @@ def detach(
         outcome.print_json()
 
 
+def _update(node: running.Node, launch: Launch, environ: dict[str, str]) -> Outcome:
+    """Change the service, or a background node, which takes this caller's program and variables."""
+    request, is_service = Request(launch.edit), not node.is_in_background()
+    if not is_service:
+        request.moves = True
+        request.variables = {name: environ[name] for name in UNSTORED if name in environ}
+    with converge.turn_at(node, launch.options().control_socket, environ) as turn:
+        outcome = converge.update(launch, turn, request, node.note, is_service=is_service)
+    outcome.changed |= bool(launch.path) and service.enable()
+    return outcome
+
+
 def _join_or_confirm(
     options: LaunchOptions, context: typer.Context, launch: Launch, token: Token | None
 ) -> None:
-    """Handle a running node that neither our units nor ``--detach`` have started.
+    """Handle a running node that neither our unit nor ``--detach`` have started.
 
     With a token, the node joins. Otherwise the function confirms that the node has these options,
     or raises ConfigError.

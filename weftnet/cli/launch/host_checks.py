@@ -10,6 +10,7 @@ from weftnet.base.address_plan import parse_plan
 from weftnet.base.errors import NftError, OptionError, StartRefusedError
 from weftnet.base.ip import IPV6_MTU_MIN, Family
 from weftnet.linux import capabilities, kernel
+from weftnet.migration.conflicts import check_devices, takes_over
 from weftnet.options.common import DEFAULT_RANGE
 from weftnet.options.node import ControlOptions, LaunchOptions
 
@@ -18,6 +19,13 @@ def check_kernel() -> None:
     """Raise StartRefusedError if the kernel is too old."""
     if problem := kernel.version_problem():
         raise StartRefusedError(problem)
+
+
+def check_host(options: LaunchOptions) -> None:
+    """Raise ConfigError if a node with these options would conflict with the host's devices."""
+    check_take_over(options)
+    if not options.adopt:
+        check_devices(options.capture, options.bridge)
 
 
 def check_mtu(options: LaunchOptions) -> None:
@@ -37,8 +45,6 @@ def check_take_over(options: ControlOptions) -> None:
     # The node itself reports a missing NET_ADMIN.
     if not options.adopt or capabilities.lacking("NET_ADMIN"):
         return
-    from weftnet.migration.conflicts import takes_over
-
     if takes_over(options) and (problem := anyio.run(_rules_problem, options)):
         raise OptionError(
             "--adopt",

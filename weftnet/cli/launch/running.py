@@ -1,7 +1,6 @@
 """Lets a command find the node that runs on this host, and read how it was launched.
 
-A node writes a note (:class:`Note`) with its options and settings into its lock file. Other
-commands read that note, and the node's command line and environment in /proc.
+A node keeps a note (:class:`Note`) with its options and settings in its lock file.
 
 Ref: docs/operate/service.md#stored-options.
 """
@@ -10,7 +9,7 @@ from __future__ import annotations
 
 import os
 import socket
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -20,25 +19,21 @@ import msgspec
 
 from weftnet.base import pinned_files
 from weftnet.base.errors import ConfigError, OptionError
-from weftnet.base.sdnotify import MANAGER, RECEIVER_PREFIX
-from weftnet.base.standby import REPLACES
+from weftnet.base.sdnotify import is_background
 from weftnet.cli.launch.arguments import Words, storable
 from weftnet.control.password import OLD_VARIABLE, find_password
-from weftnet.control.run_lock import CONTROL_NAME, LOCK_NAME, RunLock
+from weftnet.control.run_lock import RunLock
 from weftnet.options.common import DEFAULT_RANGE
 from weftnet.options.declaration import declared
 from weftnet.options.env_file import WITHOUT_OPTION
 from weftnet.options.node import LaunchOptions
 from weftnet.options.settings import Settings, digest
-from weftnet.state.password_record import LockRecord
 
 #: The fields of the options that only concern how a node was started. The note omits them.
 _OF_START: Final = frozenset(("standby", "ready_file"))
-PASSWORD: Final = "the password"
-RELEASE: Final = "the installed release"
 
 
-class _Installation(NamedTuple):
+class Installation(NamedTuple):
     """Identifies the installed release by the inode of one of its files.
 
     The node has pinned that file (:mod:`weftnet.base.pinned_files`), so the inode is not reused.
@@ -48,7 +43,9 @@ class _Installation(NamedTuple):
     inode: int
 
     @classmethod
-    def at(cls, path: str) -> _Installation:
+    def on_disk(cls) -> Installation:
+        """Return the release that is installed now where this program came from."""
+        path = pinned_files.__file__
         try:
             return cls(path, Path(path).stat().st_ino)
         except OSError:
@@ -56,7 +53,7 @@ class _Installation(NamedTuple):
 
 
 class Note(msgspec.Struct):
-    """A node's record of its launch."""
+    """A node's record of its launch. Release 0.6.0 reads and writes it too."""
 
     options: Words
     #: The field names of the options on the node's command line.
@@ -66,7 +63,33 @@ class Note(msgspec.Struct):
     settings: Settings | None
     #: The digests of the node's inputs besides its settings, such as the password, by name.
     inputs: dict[str, str]
-    installation: _Installation
+    installation: Installation
+    #: False for a node in a pod, and for one of 0.6.0.
+    takes_requests: bool = False
+
+    @classmethod
+    def of(cls, options: LaunchOptions, typed: Iterable[str], settings: Settings) -> Note:
+        """Return the note of a node that this process starts now, with its present variables."""
+        words = _words(options)
+        return cls(
+            words,
+            sorted(words.keys() & set(typed)),
+            "NOTIFY_SOCKET" in os.environ,
+            settings,
+            _inputs(options),
+            Installation.on_disk(),
+            takes_requests=not options.kubernetes,
+        )
+
+    def outdated(self, wanted: Note) -> list[str]:
+        """List what differs in ``wanted`` besides the settings, such as password or release."""
+        names = self.inputs | wanted.inputs
+        found = [name for name in names if self.inputs.get(name) != wanted.inputs.get(name)]
+        return found + ["the installed release"] * (self.installation != wanted.installation)
+
+    def peers(self) -> str:
+        """Return the peers among the options, as JSON."""
+        return msgspec.json.encode(self.options.get("peers", [])).decode()
 
     def value(self, field: str) -> str:
         """Return the value of an option; "" if it has none."""
@@ -74,7 +97,7 @@ class Note(msgspec.Struct):
 
 
 class Node(NamedTuple):
-    """A running ``weft launch``, or ``weft control`` as a service.
+    """A running ``weft launch``.
 
     ``note`` is None if the node has left no valid one, for example because its disk was full.
     """
@@ -84,17 +107,20 @@ class Node(NamedTuple):
 
     @property
     def settings(self) -> Settings | None:
-        """The settings of the node's launch; None for a foreground node or without a note."""
+        """The settings of the node's launch; None without a note."""
         return None if self.note is None else self.note.settings
+
+    @property
+    def takes_requests(self) -> bool:
+        """True if the node's supervisor makes changes itself."""
+        return self.note is not None and self.note.takes_requests
 
     def arguments(self) -> list[str]:
         """Return the arguments of the node's ``weft launch``. Raises ConfigError."""
         words = self._read("cmdline")
         if "launch" not in words:
             raise ConfigError(f"cannot read the command line of the node (pid {self.pid})")
-        # Omit the --standby that the launcher has added.
-        added = ["--standby"] * (REPLACES in self.environ())
-        return words[words.index("launch") + 1 + len(added) :]
+        return words[words.index("launch") + 1 :]
 
     def interpreter(self) -> Path:
         """Return the path by which the node's Python was started."""
@@ -106,43 +132,9 @@ class Node(NamedTuple):
 
     def is_in_background(self) -> bool:
         """Return whether the node is a background process, with this process's root directory."""
-        own = self.environ()
-        is_detached = own.get("NOTIFY_SOCKET", "").startswith(RECEIVER_PREFIX)
         with suppress(OSError):
-            return (
-                is_detached and MANAGER not in own and Path(f"/proc/{self.pid}/root").samefile("/")
-            )
+            return is_background(self.environ()) and Path(f"/proc/{self.pid}/root").samefile("/")
         return False
-
-    def runs_this_program(self) -> bool:
-        """Return whether the node was started from the path at which this program is installed."""
-        return self.note is not None and self.note.installation.path == pinned_files.__file__
-
-    def has_settings(self, settings: Settings) -> bool:
-        """Return whether the node is known to run with these settings."""
-        return self.settings is not None and not self.settings.differing(settings)
-
-    def outdated(self, options: LaunchOptions, environ: Mapping[str, str]) -> list[str]:
-        """List the inputs that have changed since this node's start, such as password or release.
-
-        The node's note is compared with what a node with ``options`` and ``environ`` would get now.
-
-        Raises:
-            ConfigError: such a node would not start, because its password file is unusable.
-        """
-        find_password(options.password_file, environ)
-        if (note := self.note) is None:
-            return [RELEASE]
-        wanted = _inputs(options, environ)
-        found = [name for name, value in wanted.items() if note.inputs.get(name) != value]
-        # A missing password counts as a change only with --no-password, because this process may be
-        # unable to see where the node got its password from.
-        if options.no_password and PASSWORD in note.inputs:
-            found.append(PASSWORD)
-        elif options.no_password and LockRecord(options.db_prefix).exists():
-            found.append("--no-password")
-        is_replaced = note.installation != _Installation.at(note.installation.path)
-        return [*found, RELEASE] if is_replaced else found
 
     def difference(self, options: LaunchOptions, fields: Iterable[str]) -> str:
         """Return the first of ``fields`` in which the node is known to differ from ``options``.
@@ -162,30 +154,15 @@ class Node(NamedTuple):
         return os.fsdecode(content).split("\0")[:-1]
 
 
-def describe(options: LaunchOptions, typed: Iterable[str]) -> str:
-    """Return the note of this process, which runs a node with these options."""
-    words = _words(options)
-    note = Note(
-        words,
-        sorted(words.keys() & set(typed)),
-        "NOTIFY_SOCKET" in os.environ,
-        Settings.from_environ(os.environ),
-        _inputs(options, os.environ),
-        _Installation.at(pinned_files.__file__),
-    )
-    return msgspec.json.encode(note).decode()
-
-
 def find(control_socket: Path) -> Node | None:
-    """Return the node with this socket, if it runs and holds a lock. Raises ConfigError."""
-    for name in (LOCK_NAME, CONTROL_NAME):
-        lock = RunLock(control_socket, name)
-        if (pid := lock.holder()) is not None:
-            try:
-                return Node(pid, msgspec.json.decode(lock.note(), type=Note))
-            except msgspec.DecodeError:
-                return Node(pid, None)
-    return None
+    """Return the node with this socket, if it runs and holds its lock. Raises ConfigError."""
+    lock = RunLock(control_socket)
+    if (pid := lock.holder()) is None:
+        return None
+    try:
+        return Node(pid, msgspec.json.decode(lock.note(), type=Note))
+    except msgspec.DecodeError:
+        return Node(pid, None)
 
 
 def foreground_options(control_socket: Path) -> Words:
@@ -197,7 +174,7 @@ def foreground_options(control_socket: Path) -> Words:
 
 
 def is_running(options: LaunchOptions) -> bool:
-    """Return whether a node runs here, even as separate control and router services.
+    """Return whether a node runs here, even as ``weft control`` and ``weft router``.
 
     Raises ConfigError if a lock cannot be read.
     """
@@ -215,8 +192,8 @@ def check_options(options: LaunchOptions, given: Iterable[str]) -> None:
     """Raise OptionError if the running node has another value for one of the ``given`` options."""
     if (node := find(options.control_socket)) and (field := node.difference(options, given)):
         remedy = "run 'weft stop', and then this command again"
-        if node.settings is not None:
-            remedy = "add --detach"
+        if node.takes_requests:
+            remedy = "change it with 'weft set'"
         raise OptionError(
             declared(LaunchOptions)[field].name, f"the running node has another value; {remedy}"
         )
@@ -228,11 +205,12 @@ def _words(options: LaunchOptions) -> Words:
     return {field: words for field, words in storable(options).items() if field not in _OF_START}
 
 
-def _inputs(options: LaunchOptions, environ: Mapping[str, str]) -> dict[str, str]:
+def _inputs(options: LaunchOptions) -> dict[str, str]:
+    environ = os.environ
     found: dict[str, str | bytes | None] = {name: environ.get(name) for name in WITHOUT_OPTION}
     found["the old password"] = environ.get(OLD_VARIABLE)
     with suppress(ConfigError, OSError):  # the node reports a file that it cannot read
-        found[PASSWORD] = options.password or find_password(options.password_file, environ).value
+        found["the password"] = find_password(options.password_file, environ).value
         if options.old_password_file is not None:
             found["the old password"] = options.old_password_file.read_bytes()
     return {name: digest(value) for name, value in found.items() if value}

@@ -1,6 +1,6 @@
-"""Controls a node's systemd units, which ``weft launch --detach`` starts and ``reset`` disables.
+"""Controls a node's systemd unit, which ``weft launch --detach`` starts and ``reset`` disables.
 
-A command in another network namespace, such as that of a lab, never touches the host's units.
+A command in another network namespace, such as that of a lab, never touches the host's unit.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ import os
 import re
 import subprocess
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
@@ -23,151 +23,114 @@ UNIT: Final = "weft.service"
 SPLIT_UNITS: Final = ("weft-control.service", "weft-router.service")
 #: The prefix of a warning. :func:`find_reason` skips such lines in the log of a failed start.
 WARNING: Final = "warning: "
-_POLL_S: Final = 0.1
 #: Maximum age of a journal entry that explains a failure. An older one may belong to an
 #: earlier failure.
 _RECENT_S: Final = 60.0
 _BOOTED: Final = Path("/run/systemd/system")
 
 
-def units() -> Sequence[str]:
-    """Return the units by which this host's systemd runs or starts a node; none if it cannot."""
-    if not _manages_us():
-        return ()
-    control = SPLIT_UNITS[0]
-    if _succeeds("is-active", control):
-        return SPLIT_UNITS
-    if _succeeds("is-enabled", control) and not _succeeds("is-enabled", UNIT):
-        return SPLIT_UNITS
-    return (UNIT,) if _succeeds("cat", UNIT) else ()
+def exists() -> bool:
+    """Return whether this host's systemd can run a node."""
+    return _manages_us() and _succeeds("cat", UNIT)
 
 
-def is_running(names: Sequence[str], pid: int | None) -> bool:
-    """Return whether these units run a node; ``pid`` is the holder of a node's lock, if any."""
-    if not names or pid == 0:  # 0 is a process of another pid namespace
-        return False
-    if pid is None:  # the units' node may have another control socket
-        return _succeeds("is-active", names[0])
-    return _property(names[0], "MainPID") == str(pid)
+def runs(pid: int) -> bool:
+    """Return whether the process is the node of the unit. 0 is one of another pid namespace."""
+    return pid != 0 and _manages_us() and _property("MainPID") == str(pid)
 
 
-def is_stopped(unit: str) -> bool:
-    """Return whether somebody has stopped a unit or queued its stop, as opposed to a failure."""
-    # Do not wait for a queued stop, because that stop may itself wait for the caller's unit.
-    if "stop" in _systemctl("list-jobs", "--no-legend", unit).stdout.split():
-        return True
-    while (state := _property(unit, "ActiveState")) == "deactivating":
-        time.sleep(_POLL_S)
-    if state != "failed":
-        return state == "inactive"
-    # A stop that interrupts a start or a reload also leaves the unit "failed". A unit with Restart=
-    # stays in that state only after such a stop, or after the node has refused to start.
-    has_refused = _property(unit, "ExecMainStatus") == str(StartRefusedError.exit_code)
-    return not has_refused and _property(unit, "Restart") in ("on-failure", "always")
-
-
-def has_failed(unit: str) -> bool:
-    """Return whether a unit has failed, and systemd does not restart it."""
-    return _succeeds("is-failed", unit)
-
-
-def failure(unit: str) -> str | None:
-    """Return the reason why a unit has failed or keeps restarting.
+def failure() -> str | None:
+    """Return the reason why the unit has failed or keeps restarting.
 
     Returns "" if the node has logged no reason, and None if the unit has not failed.
     """
-    state = _property(unit, "ActiveState")
-    if state == "activating" or (state == "failed" and not is_stopped(unit)):
-        return find_reason(_journal(unit, time.time() - _RECENT_S))
+    state = _property("ActiveState") if _manages_us() else ""
+    # A stop that interrupts a start also leaves the unit "failed". A unit with Restart= stays in
+    # that state only after such a stop, or after the node has refused to start.
+    if state == "failed" and _property("Restart") in ("on-failure", "always"):
+        state = state if _property("ExecMainStatus") == str(StartRefusedError.exit_code) else ""
+    if state in ("activating", "failed"):
+        return find_reason(_journal(time.time() - _RECENT_S))
     return None
 
 
-def start(names: Sequence[str]) -> None:
-    """Start these units, and return when the node is ready.
+def start() -> None:
+    """Start the unit, and return when the node is ready.
 
     Raises:
-        ConfigError: the node does not start; the units are stopped again.
+        ConfigError: the node does not start; the unit is stopped again.
     """
     try:
+        _succeeds("reset-failed", UNIT)
         # Use "restart", because "start" would join a start in progress that has the old options.
-        restart(names, cancels_stop=True)
+        _run_job("restart")
     except BaseException:
-        _succeeds("stop", *names)
+        _succeeds("stop", UNIT)
         raise
 
 
-def restart(names: Sequence[str], *, cancels_stop: bool = False) -> None:
-    """Restart these units; only with ``cancels_stop`` does that replace a queued stop.
-
-    Raises:
-        ConfigError: a restart fails; the message is the reason that the node has logged.
-    """
-    for unit in names:
-        _succeeds("reset-failed", unit)
-        _run_job("restart", unit, cancels_stop=cancels_stop)
-
-
-def hands_over(names: Sequence[str]) -> bool:
-    """Return whether a reload of these units replaces the node. A user's own unit may not."""
-    return "weft reload" in _property(names[0], "ExecReload")
+def hands_over() -> bool:
+    """Return whether a reload of the unit runs ``weft reload``. A user's own unit may not."""
+    return "weft reload" in _property("ExecReload")
 
 
 def reload() -> None:
-    """Reload weft.service. Raises ConfigError, as :func:`restart` does."""
-    _run_job("reload", UNIT)
+    """Reload the unit, or restart it if that is its only way to a new release.
+
+    Raises:
+        ConfigError: the job has failed; the message is the reason that the node has logged.
+    """
+    # In the job mode "fail", systemd refuses the job while a stop of the unit is queued.
+    _run_job("reload" if hands_over() else "try-restart", "--job-mode=fail")
 
 
-def _run_job(verb: str, unit: str, *, cancels_stop: bool = False) -> None:
-    """Run a job. In the job mode "fail", systemd refuses it while a stop of the unit is queued."""
+def _run_job(verb: str, *options: str) -> None:
     begun_s = time.time()
-    if not _succeeds(verb, f"--job-mode={'replace' if cancels_stop else 'fail'}", unit):
-        fallback = f"the {verb} of {unit} has failed; see journalctl --unit {unit}"
-        raise ConfigError(find_reason(_journal(unit, begun_s)) or fallback)
+    if not _succeeds(verb, *options, UNIT):
+        fallback = f"the {verb} of {UNIT} has failed; see journalctl --unit {UNIT}"
+        raise ConfigError(find_reason(_journal(begun_s)) or fallback)
 
 
 @contextmanager
-def writing_to(directory: Path | None, names: Sequence[str]) -> Iterator[None]:
-    """Let these units write to a directory if they start in the block. Raises ConfigError."""
+def writing_to(directory: Path | None) -> Iterator[None]:
+    """Let the unit write to a directory if it starts in the block. Raises ConfigError."""
     if directory is None or not str(directory).isprintable():
         yield
         return
     quoted = re.sub(r'["\\]', r"\\\g<0>", str(directory)).replace("%", "%%")
-    drop_ins = [_BOOTED / f"{unit}.d" / "weft-launch.conf" for unit in names]
+    path = _BOOTED / f"{UNIT}.d" / "weft-launch.conf"
     try:
-        for path in drop_ins:
-            try:
-                path.parent.mkdir(exist_ok=True)
-                path.write_text(f'[Service]\nReadWritePaths="-{quoted}"\n', "utf-8")
-            except OSError as err:
-                raise ConfigError(f"cannot write {path}: {err.strerror}") from err
+        try:
+            path.parent.mkdir(exist_ok=True)
+            path.write_text(f'[Service]\nReadWritePaths="-{quoted}"\n', "utf-8")
+        except OSError as err:
+            raise ConfigError(f"cannot write {path}: {err.strerror}") from err
         _succeeds("daemon-reload")
         yield
     finally:
-        for path in drop_ins:
-            with suppress(OSError):
-                path.unlink()
-                path.parent.rmdir()
+        with suppress(OSError):
+            path.unlink()
+            path.parent.rmdir()
         _succeeds("daemon-reload")
 
 
 def enable() -> bool:
-    """Enable the node's units at boot; return True if they were not enabled before.
+    """Enable the unit at boot, if there is one; return True if it was not enabled before.
 
     Raises:
         ConfigError: systemd refuses.
     """
-    names = units()
-    if all(_succeeds("is-enabled", unit) for unit in names):
+    if not exists() or _succeeds("is-enabled", UNIT):
         return False
-    if not _succeeds("enable", *names):
+    if not _succeeds("enable", UNIT):
         raise ConfigError(
-            f"the node runs, but cannot be enabled at boot; try systemctl enable {names[0]}"
+            f"the node runs, but cannot be enabled at boot; try systemctl enable {UNIT}"
         )
     return True
 
 
 def disable() -> None:
-    """Stop the services and keep them from starting at the next boot, if this host has any."""
+    """Stop the service and keep it from starting at the next boot, if this host has one."""
     if _manages_us():
         for unit in (UNIT, *SPLIT_UNITS):  # one by one, so that a missing unit blocks no other
             _succeeds("disable", "--now", unit)
@@ -213,8 +176,8 @@ def _succeeds(*words: str) -> bool:
     return _systemctl(*words).returncode == 0
 
 
-def _property(unit: str, name: str) -> str:
-    return _systemctl("show", "--value", f"--property={name}", unit).stdout.strip()
+def _property(name: str) -> str:
+    return _systemctl("show", "--value", f"--property={name}", UNIT).stdout.strip()
 
 
 def _systemctl(*words: str) -> subprocess.CompletedProcess[str]:
@@ -225,7 +188,7 @@ def _systemctl(*words: str) -> subprocess.CompletedProcess[str]:
     )
 
 
-def _journal(unit: str, since_s: float) -> str:
+def _journal(since_s: float) -> str:
     subprocess.run(["journalctl", "--sync"], capture_output=True, check=False)
-    argv = ["journalctl", f"--unit={unit}", f"--since=@{since_s:.6f}", "--output=cat"]
+    argv = ["journalctl", f"--unit={UNIT}", f"--since=@{since_s:.6f}", "--output=cat"]
     return subprocess.run(argv, capture_output=True, check=False).stdout.decode(errors="replace")

@@ -1,7 +1,6 @@
 """Reads and writes the stored settings of this host's node, in ``weft.env``.
 
-:class:`Stored` is the file. :class:`Launch` combines its options with those of a command. Options
-are "staged" while they wait in a second file for a reload of the service to try them.
+:class:`Stored` is the file. :class:`Launch` combines its options with those of a command.
 
 Ref: docs/operate/service.md#stored-options.
 """
@@ -11,12 +10,13 @@ from __future__ import annotations
 import os
 import shlex
 import stat
-from collections.abc import Container, Iterator, MutableMapping
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import Container, Iterator, Sequence
+from contextlib import ExitStack, suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final, Self
 
+import msgspec
 import typer
 
 from weftnet.base.errors import ConfigError, OptionError, StartRefusedError
@@ -36,18 +36,16 @@ from weftnet.cli.terminal import notify
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.options.common import DEFAULT_PREFIX
 from weftnet.options.declaration import declared, words_by_field
-from weftnet.options.env_file import ARGS, KNOWN, EnvFile, split_words
+from weftnet.options.env_file import ARGS, EnvFile
 from weftnet.options.node import LaunchOptions
 from weftnet.options.settings import ONCE, Change, Settings
-from weftnet.options.variables import SECRETS
 from weftnet.state.key_files import KeyFiles
+from weftnet.state.password_record import LockRecord, PasswordRecord
 
 ENV_FILE: Final = Path("/etc/weft/weft.env")
 #: The settings file of a node in its own namespaces, as in a lab. Such a node shares /etc with the
 #: host's node, and so cannot use the same file.
 GUEST_FILE: Final = Path(f"{DEFAULT_PREFIX}launch.env")
-#: This variable is set for a service whose WEFT_ARGS are staged, and not yet in the file.
-STAGED: Final = "WEFT_STAGED"
 #: A launch that has no options other than these need not repeat the stored options.
 _KEEPING: Final = ONCE | {"resume", "standby"}
 #: The key in a context's ``meta`` of the fields whose flags were given as ``--flag=false``.
@@ -68,13 +66,6 @@ class Stored:
         self._content = self._written = self._read()
         self._has_saved = False
         self.file = EnvFile(self._content, str(self.path))
-
-    def words(self) -> Words:
-        """Return the stored options. Raises StartRefusedError if they are invalid."""
-        context = parse(self.file.arguments, str(self.path))
-        words = words_by_field(LaunchOptions(**context.params), LaunchOptions)
-        typed = typed_in(context) - ONCE
-        return {name: each for name, each in words.items() if each and name in typed}
 
     def save(self, arguments: list[str] | None) -> None:
         """Store these options; None removes WEFT_ARGS from the file. Raises ConfigError."""
@@ -101,23 +92,6 @@ class Stored:
         else:
             self.save(self.file.arguments if ARGS in self.file.variables else None)
 
-    @contextmanager
-    def staging(self, arguments: list[str]) -> Iterator[None]:
-        """Stage these options for a reload during the block, unless the file already has them.
-
-        Raises ConfigError if the staged file cannot be written.
-        """
-        staged = staged_path(self.path)
-        # If the options are not new, remove any staged file that a power cut has left.
-        is_new = arguments != self.file.arguments
-        if is_new or staged.exists():
-            _write(staged, EnvFile(b"", "").with_arguments(arguments) if is_new else b"")
-        try:
-            yield
-        finally:
-            with suppress(OSError):
-                staged.unlink()
-
     def _read(self) -> bytes:
         try:
             return self.path.read_bytes()
@@ -127,9 +101,16 @@ class Stored:
             raise ConfigError(f"cannot read {self.path}: {err.strerror}") from err
 
 
-def staged_path(path: Path) -> Path:
-    """Return the file in which a command stages options for the reload that it waits for."""
-    return path.with_name(f".{path.name}.staged")
+def words_of(arguments: Sequence[str], path: str) -> Words:
+    """Return the options among ``arguments``, which come from the file ``path``, if any.
+
+    Raises:
+        ConfigError: the arguments are invalid.
+    """
+    context = parse(arguments, path)
+    words = words_by_field(LaunchOptions(**context.params), LaunchOptions)
+    typed = typed_in(context) - ONCE
+    return {name: each for name, each in words.items() if each and name in typed}
 
 
 def _write(path: Path, content: bytes) -> None:
@@ -139,12 +120,23 @@ def _write(path: Path, content: bytes) -> None:
         raise ConfigError(f"cannot write {path}: {err.strerror}") from err
 
 
-class Launch:
-    """The settings with which a command wants the node to run, and the ``stored`` settings.
+class Edit(msgspec.Struct):
+    """What a command changes in a node's options.
 
-    Without ``keeps``, ``changes`` replace all stored options. With ``keeps``, they replace only the
-    options that they name, and an empty list of words removes an option. ``stored`` is None for an
-    additional node, which has another control socket and stores nothing.
+    Without ``keeps``, ``changes`` replace all options. With ``keeps``, they replace only the
+    options that they name, and an empty list of words removes an option.
+    """
+
+    changes: Words = {}
+    keeps: bool = True
+    no_password: bool = False
+
+
+class Launch:
+    """The settings that result from an ``edit`` of the ``stored`` ones.
+
+    ``words`` are the arguments on the node's own command line. If ``stored`` is None, the node has
+    no file, and the edit applies to these words.
 
     The attribute ``arguments`` has the words to store. The attribute ``once`` has the words that
     apply only to this launch.
@@ -153,30 +145,33 @@ class Launch:
         StartRefusedError: the stored options are needed, and are invalid.
     """
 
-    def __init__(
-        self, stored: Stored | None, changes: Words, *, keeps: bool, no_password: bool = False
-    ) -> None:
+    def __init__(self, stored: Stored | None, edit: Edit, words: Sequence[str] = ()) -> None:
+        self.edit = edit
         self._stored = stored
         self._file = EnvFile(b"", "") if stored is None else stored.file
         self.path = "" if stored is None else str(stored.path)
         self.variables = self._file.variables
+        self._fixed = () if stored is None else words
+        written = words if stored is None else self._file.arguments
         self._uses_stored = False
         #: False for ``weft set`` and an upgrade, which neither print nor rewrite the options
         #: they keep.
         self._is_launch = False
         try:
-            self._before = {} if stored is None else stored.words()
+            #: The options before the edit.
+            self.before = words_of(written, self.path)
         except StartRefusedError as err:
-            if keeps:
+            if edit.keeps:
                 raise
             notify(f"{service.WARNING}{err}; none of these options is used")
-            self._before = {}
-        after = (self._before if keeps else {}) | changes
-        self._after = {field: words for field, words in after.items() if words}
-        is_same = keeps and self._after == self._before
-        as_written = [w for w in self._file.arguments if w.partition("=")[0] != NO_SNOOPING]
-        self.arguments = as_written if is_same else command_line(self._after)
-        self.once = ["--no-password"] if no_password else []
+            self.before = {}
+        after = (self.before if edit.keeps else {}) | edit.changes
+        #: The options after the edit.
+        self.after = {field: each for field, each in after.items() if each}
+        is_same = edit.keeps and self.after == self.before
+        as_written = [word for word in written if word.partition("=")[0] != NO_SNOOPING]
+        self.arguments = as_written if is_same else command_line(self.after)
+        self.once = ["--no-password"] if edit.no_password else []
         self.settings = Settings.of(self.arguments, self.variables, self.path)
 
     @classmethod
@@ -202,7 +197,7 @@ class Launch:
         changes: Words = {field: [] for field in gone} | given(options, typed)
         changes = (inherited or {}) | changes
         keeps = not options.no_stored_options
-        launch = cls(stored, changes, keeps=keeps, no_password=options.no_password)
+        launch = cls(stored, Edit(changes, keeps, options.no_password))
         launch._is_launch, launch._uses_stored = True, keeps and typed <= _KEEPING
         if keeps and not launch._uses_stored:
             launch._refuse_omissions(changes)
@@ -214,9 +209,9 @@ class Launch:
         Dropping the option could open the node, as for ``--host``. Keeping it could too, as for a
         ``--trusted-subnets`` that a script means to remove.
         """
-        omitted = [each for field, each in self._before.items() if field not in changes]
+        omitted = [each for field, each in self.before.items() if field not in changes]
         if peers := changes.get("peers"):
-            omitted += ([each] for each in self._before.get("peers", ()) if each not in peers)
+            omitted += ([each] for each in self.before.get("peers", ()) if each not in peers)
         if omitted:
             raise ConfigError(
                 f"this launch leaves out {' '.join(map(_shown, omitted))}, stored in {self.path}; "
@@ -226,17 +221,17 @@ class Launch:
 
     def options(self) -> LaunchOptions:
         """Return the options of the node. Raises StartRefusedError for an invalid variable."""
-        return options_of(self._context)
+        return options_of(self.context)
 
     def explicit(self) -> frozenset[str]:
         """Return the field names of the options that ``arguments`` or a variable set."""
-        return explicit(self._context)
+        return explicit(self.context)
 
     @cached_property
-    def _context(self) -> Any:
+    def context(self) -> Any:
         """The parsed options. This also sets the file's variables in this process, if unset."""
         os.environ.update({k: v for k, v in self.variables.items() if not os.environ.get(k)})
-        return parse([*self.once, *self.arguments], self.path)
+        return parse([*self.once, *self._fixed, *self.arguments], self.path)
 
     def check_state_stays(self, *, is_running: bool) -> None:
         """Raise OptionError if a new bridge or ``--db-prefix`` would leave containers behind."""
@@ -245,7 +240,7 @@ class Launch:
         from weftnet.state.store import state_path  # imported late: the supervisor needs no SQLite
 
         options = self.options()
-        before = options_of(parse(command_line(self._before), self.path))
+        before = options_of(parse(command_line(self.before), self.path))
         if not any(Path("/sys/class/net", before.bridge, "brif").glob(f"{HOST_PREFIX}*")):
             return
         if options.bridge != before.bridge:
@@ -262,17 +257,6 @@ class Launch:
                 "move those files, or detach the containers",
             )
 
-    def save_without(self, names: Container[str]) -> None:
-        """Store the options, but the previous values of those with these names.
-
-        Raises ConfigError.
-        """
-        refused = {field for field, each in declared(LaunchOptions).items() if each.name in names}
-        if self._stored is not None and refused.intersection(self.changed()):
-            words = {field: each for field, each in self._after.items() if field not in refused}
-            words |= {field: each for field, each in self._before.items() if field in refused}
-            self._stored.save(command_line(words))
-
     def had_options(self) -> bool:
         """Return whether the file has options."""
         return bool(self._file.arguments)
@@ -287,95 +271,60 @@ class Launch:
 
     def changed(self) -> list[str]:
         """List the fields of the options that differ from the stored ones."""
-        before, after = self._before, self._after
+        before, after = self.before, self.after
         return [name for name in before | after if before.get(name) != after.get(name)]
 
     def adds_peers(self, typed: LaunchOptions) -> bool:
         """Return whether the ``typed`` options have peers, or a peers file that is not stored."""
-        return bool(typed.peers or (typed.static and "static" not in self._before))
+        return bool(typed.peers or (typed.static and "static" not in self.before))
 
     def changes(self) -> list[Change]:
         """List what is removed from the file and added to it."""
-        before, after = (Settings.of(command_line(w), {}) for w in (self._before, self._after))
+        before, after = (Settings.of(command_line(w), {}) for w in (self.before, self.after))
         return before.changes_to(after) if self.path else []
 
     def describe(self, *, is_stored: bool) -> Iterator[list[str]]:
         """Yield the lines of each message about stored options that are used or change."""
         yield from ([f"{service.WARNING}{each}"] for each in self._file.warnings)
-        kept = [each for name, each in self._before.items() if self._after.get(name) == each]
+        kept = [each for name, each in self.before.items() if self.after.get(name) == each]
         if self._uses_stored and kept:
             yield [f"using the options in {self.path}: {' '.join(map(_shown, kept))}"]
         if (changes := self.changes()) and ARGS in self.variables:
             verb = "changing" if is_stored else "only this run differs from"
             yield [f"{verb} the options in {self.path}:", *map(str, changes)]
 
-    def save(self, *, with_once: bool = False) -> None:
+    def save(self, refused: Container[str] = (), *, with_once: bool = False) -> None:
         """Store the options. Raises ConfigError.
 
-        ``with_once`` also stores the words in ``once``, because a starting service gets its options
-        only from the file.
+        The options whose names are in ``refused`` keep their stored values. ``with_once`` also
+        stores the words in ``once``, because a starting node gets its options only from the file.
         """
+        arguments = self.arguments
+        if kept := {f for f in self.changed() if declared(LaunchOptions)[f].name in refused}:
+            words = {field: each for field, each in self.after.items() if field not in kept}
+            arguments = command_line(words | {f: self.before.get(f, []) for f in kept})
         is_new = self.arguments != self._file.arguments
         if self._stored is not None and (self._is_launch or is_new or self.once):
-            self._stored.save([*(self.once if with_once else ()), *self.arguments])
+            self._stored.save([*(self.once if with_once else ()), *arguments])
 
-    def staging(self) -> AbstractContextManager[None]:
-        """Stage the options for a reload of the service during the block. Raises ConfigError."""
-        assert self._stored is not None
-        return self._stored.staging([*self.once, *self.arguments])
+    def undoing(self) -> ExitStack:
+        """Return the steps that put the stored settings back after a node has failed to start.
 
-    def restore(self) -> None:
-        """Undo :meth:`save`. Raises ConfigError."""
+        A new node may already have recorded whether it has a password, and these records must match
+        the previous options again.
+        """
+        prefix, undo = self.options().db_prefix, ExitStack()
+        record, members = PasswordRecord(prefix), KeyFiles(prefix).members
+        had_password = record.exists()
+        undo.callback(lambda: record.save(had_password or members.exists()))
+        if (lock := LockRecord(prefix)).exists():
+            undo.callback(lock.save, True)
+        if self.had_password():  # stored options may be older than the password record
+            with suppress(ConfigError):  # if this fails, the node writes the record itself
+                record.save(True)
         if self._stored is not None:
-            self._stored.restore()
-
-
-def correct_service(words: list[str], path: Path, environ: MutableMapping[str, str]) -> list[str]:
-    """Check a service's settings file, correct what systemd has misread, and return the words.
-
-    ``words`` is the service's command line. Everything that systemd has read correctly stays as it
-    was passed, so drop-ins keep their effect. The function corrects ``environ`` in place, and adds
-    the settings of this launch to it.
-
-    Raises:
-        StartRefusedError: the file has a mistake.
-    """
-    passed = arguments = split_words(environ.get(ARGS, ""))
-    variables = {name: environ[name] for name in KNOWN if name in environ}
-    try:
-        file = Stored(path).file
-    except StartRefusedError:
-        raise
-    except ConfigError as err:  # unlike systemd, the service may not read other users' files
-        notify(f"{service.WARNING}{err}, so it is not checked; make root its owner")
-    else:
-        for line in file.warnings:
-            notify(f"{service.WARNING}{line}")
-        misread, variables = file.variables, file.variables
-        if words[:1] == ["router"]:
-            misread = {k: v for k, v in misread.items() if k not in (ARGS, *SECRETS)}
-        if environ.pop(STAGED, ""):
-            misread.pop(ARGS, None)
-        environ.update(misread)
-        if ARGS in misread:
-            arguments = file.arguments
-            words = [words[0], *with_words(words[1:], passed, arguments)]
-    if _position(words, arguments) is None:  # a drop-in has left $WEFT_ARGS out of ExecStart=
-        arguments = words[1:]
-    if words[:1] != ["router"]:
-        environ.update(Settings.of(arguments, variables, str(path)).to_environ())
-    return words
-
-
-def with_words(words: list[str], old: list[str], new: list[str]) -> list[str]:
-    """Return a command line with ``new`` in the place of ``old``, if it has those words."""
-    at = _position(words, old)
-    return words if at is None else [*words[:at], *new, *words[at + len(old) :]]
-
-
-def _position(words: list[str], part: list[str]) -> int | None:
-    starts = range(len(words) - len(part), -1, -1)
-    return next((at for at in starts if words[at : at + len(part)] == part), None)
+            undo.callback(self._stored.restore)
+        return undo
 
 
 def _shown(words: list[str]) -> str:
