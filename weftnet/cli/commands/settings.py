@@ -110,11 +110,9 @@ def set_options(
         return launch
 
     with converge.one_at_a_time(DEFAULT_CONTROL_SOCKET):
-        if (found := _find_node()) is not None:
-            outcome = _update(*found, edited)
-        elif running.is_running(LaunchOptions()):
-            raise not_detached(None)
-        else:
+        if (found := _find_node()) is None or (outcome := _update(*found, edited)) is None:
+            if running.is_running(LaunchOptions()):
+                raise not_detached(None)
             _check_encryption(launch := edited(Stored()))
             outcome = converge.store(launch)
     if as_json:
@@ -159,9 +157,14 @@ def _update(
     control_socket: Path,
     edited: Callable[[Stored | None, Sequence[str]], Launch],
     is_in_unit: bool = False,
-) -> converge.Outcome:
-    """Have the node apply the result of ``edited``, which gets its file and its own arguments."""
+) -> converge.Outcome | None:
+    """Have the node apply the result of ``edited``, which gets its file and its own arguments.
+
+    Returns None if the node ends before it takes the request.
+    """
     with converge.turn_at(node, control_socket, dict(os.environ)) as turn:
+        if turn is None:
+            return None
         settings = turn.greeting.note.settings
         path = settings.path if settings else ""
         stored = Stored(Path(path) if is_in_unit else None) if path else None

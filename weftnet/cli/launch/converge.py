@@ -9,7 +9,6 @@ Ref: docs/operate/service.md#change-an-option.
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from pathlib import Path
@@ -36,8 +35,6 @@ from weftnet.options.settings import Change
 from weftnet.state.key_files import KeyFiles
 
 KEPT: Final = "the node is already running with these options; see weft status"
-_START_S: Final = 30.0
-_POLL_S: Final = 0.1
 
 
 class Outcome(msgspec.Struct, rename="pascal"):
@@ -129,11 +126,10 @@ def _start_background(launch: Launch, environ: dict[str, str]) -> str:
 
 
 @contextmanager
-def turn_at(node: Node, control_socket: Path, environ: dict[str, str]) -> Iterator[Turn]:
-    """Wait until the node takes a request. A node of 0.6.0 is first replaced by this release.
+def turn_at(node: Node, control_socket: Path, environ: dict[str, str]) -> Iterator[Turn | None]:
+    """Wait until the node takes a request; yield None if it ends instead.
 
-    Raises:
-        ConfigError: the node cannot be changed, or has ended.
+    A node of 0.6.0 is first replaced by this release. Raises ConfigError.
     """
     if not node.takes_requests:
         is_in_unit = ENV_FILE_VARIABLE in environ and environ.get("MAINPID") == str(node.pid)
@@ -147,8 +143,6 @@ def turn_at(node: Node, control_socket: Path, environ: dict[str, str]) -> Iterat
         else:
             raise not_detached(node.pid)
     with taking_turn(control_socket) as turn:
-        if turn is None:
-            raise ConfigError("the node has been stopped meanwhile; repeat the command")
         yield turn
 
 
@@ -179,7 +173,12 @@ def update(
         notify(f"changed since the node's start: {', '.join(result.outdated)}")
     if result.error and not result.refused:
         stays = f", and {launch.path} stays as it was" if launch.path and launch.changed() else ""
-        notify(f"the previous node runs{stays}")
+        state = "the previous node runs"
+        try:
+            wait_for_api(turn.greeting.note.value("http_addr"))
+        except client.NodeUnreachableError:
+            state = "the previous control has not returned yet"
+        notify(f"the change has failed; {state}{stays}")
         _explain_failure(launch)
         raise ConfigError(result.error)
     if not result.is_stored or own.path != launch.path:
@@ -213,17 +212,9 @@ def store(launch: Launch) -> Outcome:
 
 
 def wait_for_api(http_addr: str) -> None:
-    """Wait for the API of a node that may still be starting. Raises NodeUnreachableError."""
-    deadline = time.monotonic() + _START_S
-    while http_addr:
-        try:
-            client.get(http_addr, "/status")
-        except client.NodeUnreachableError:
-            if time.monotonic() > deadline:
-                raise
-            time.sleep(_POLL_S)
-        else:
-            return
+    """Wait for the API of a node whose control may be starting. Raises NodeUnreachableError."""
+    if http_addr:
+        client.get(http_addr, "/status")
 
 
 def _explain_failure(launch: Launch) -> None:

@@ -52,8 +52,7 @@ def detach(
         if token is None and launch.adds_peers(options):
             refuse_peers(own)
         node = running.find(own.control_socket)
-        if node is not None and (node.is_in_background() or service.runs(node.pid)):
-            outcome = _update(node, launch, environ)
+        if node is not None and (outcome := _update(node, launch, environ)):
             joined = None if token is None else joining.ask_node(own, token)
         elif running.is_running(own):
             _join_or_confirm(options, context, launch, token)
@@ -77,14 +76,20 @@ def detach(
         outcome.print_json()
 
 
-def _update(node: running.Node, launch: Launch, environ: dict[str, str]) -> Outcome:
-    """Change the service, or a background node, which takes this caller's program and variables."""
-    request, is_service = Request(launch.edit), not node.is_in_background()
-    if not is_service:
-        request.moves = True
+def _update(node: running.Node, launch: Launch, environ: dict[str, str]) -> Outcome | None:
+    """Change the service or a background node. Return None for any other node, or if it ends.
+
+    A background node takes over the caller's program and variables.
+    """
+    request = Request(launch.edit, moves=node.is_in_background())
+    if request.moves:
         request.variables = {name: environ[name] for name in UNSTORED if name in environ}
+    elif not service.runs(node.pid):
+        return None
     with converge.turn_at(node, launch.options().control_socket, environ) as turn:
-        outcome = converge.update(launch, turn, request, node.note, is_service=is_service)
+        if turn is None:
+            return None
+        outcome = converge.update(launch, turn, request, node.note, is_service=not request.moves)
     outcome.changed |= bool(launch.path) and service.enable()
     return outcome
 

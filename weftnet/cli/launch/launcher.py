@@ -65,7 +65,22 @@ def launched(
     """
     argv = [sys.executable, "-P", "-m", "weftnet.cli", "launch", *arguments]
     begin = 0 if log is None else log.tell()
-    pidfd = pidfd_open(pid := _spawn_orphan(argv, with_our_code(environ), log))
+    try:
+        # The shell exits at once, so that init becomes the node's parent. systemd can wait for a
+        # unit's main process only if that process is its own child.
+        printed = subprocess.check_output(
+            ["/bin/sh", "-c", '"$@" >&2 & echo $!', "sh", *argv],
+            env=with_our_code(environ),
+            stdin=subprocess.DEVNULL,
+            stderr=log,
+            cwd="/",
+            start_new_session=True,
+        )
+        pidfd = pidfd_open(pid := int(printed))
+    except (OSError, subprocess.CalledProcessError) as err:
+        raise ConfigError(
+            "cannot start the node's process; the host may lack memory or pids"
+        ) from err
     try:
         yield pid, pidfd
     except NodeEndedError:
@@ -92,40 +107,3 @@ def open_log() -> IO[bytes]:
             raise
         notify(f"{service.WARNING}cannot write {LOG}: {err.strerror}")
     return _VOLATILE_LOG.open("a+b")
-
-
-def _spawn_orphan(argv: Sequence[str], environ: Mapping[str, str], log: IO[bytes] | None) -> int:
-    """Start a process by a double fork, so that init becomes its parent; return its PID.
-
-    systemd can wait for a unit's main process only if that process is its own child.
-
-    Raises:
-        ConfigError: the process cannot be started.
-    """
-    reader, writer = os.pipe()
-    with os.fdopen(reader, "rb") as pipe:
-        try:
-            if (helper := os.fork()) == 0:
-                try:
-                    process = subprocess.Popen(
-                        argv,
-                        env=environ,
-                        stdin=subprocess.DEVNULL,
-                        stdout=log,
-                        stderr=log,
-                        cwd="/",
-                        start_new_session=True,
-                    )
-                    os.write(writer, str(process.pid).encode())
-                finally:
-                    os._exit(0)
-        except OSError as err:
-            raise ConfigError(f"cannot start the node's process: {err.strerror}") from err
-        finally:
-            os.close(writer)
-        pid = pipe.read()
-    with suppress(ChildProcessError):  # the caller of this command may ignore SIGCHLD
-        os.waitpid(helper, 0)
-    if not pid:
-        raise ConfigError("cannot start the node's process; the host may lack memory or pids")
-    return int(pid)

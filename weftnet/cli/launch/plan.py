@@ -75,11 +75,12 @@ def read_file(words: list[str], path: str) -> tuple[Origin, list[str]]:
     file = Stored(Path(path)).file
     for line in file.warnings:
         notify(f"{service.WARNING}{line}")
-    # A unit with an EnvironmentFile= of its own may have put $WEFT_ARGS on the command line.
+    # A drop-in may set WEFT_ARGS. The unit of 0.6.0 takes it from this file, as systemd reads it,
+    # and puts its words on the command line.
     passed = split_words(os.environ.get(ARGS, ""))
-    if ARGS in file.variables:
-        words = _without(words, passed)
-    elif _without(words, passed) == words:
+    if (others := _without(words, passed)) != words:
+        words = others if ARGS in file.variables else words
+    elif passed != file.arguments:
         words = [*words, *passed]
     origin = Origin.here(words, path)
     origin.file_wins = not is_background(os.environ)

@@ -124,6 +124,9 @@ class Server:
         except (ConfigError, OSError) as err:
             log.warning("change failed", extra=kv(err=err))
             result = Result(error=str(err))
+        except Exception:  # a bug here must not end the node
+            log.exception("change failed")
+            result = Result(error="the change has failed unexpectedly; see the node's log")
         with suppress(*_LOST):
             await _send(stream, result)
 

@@ -41,7 +41,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Mappin
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, Protocol
+from typing import Final
 
 import anyio
 import msgspec
@@ -58,6 +58,7 @@ from weftnet.cli.errors import EXIT_USER_ERROR
 from weftnet.cli.launch.change import SUCCESSORS, Action, Change, Process, Step, Verb
 from weftnet.cli.launch.child import Child, describe_exit
 from weftnet.cli.launch.ready_file import ReadyFile
+from weftnet.control.node_lock import NodeLock
 from weftnet.control.restarts import RestartLog
 from weftnet.kube_pod import spare
 from weftnet.kube_pod.spare_link import keep_link
@@ -126,25 +127,6 @@ class Inheritance(msgspec.Struct):
     reports: int
 
 
-class Lock(Protocol):
-    """The lock that a node needs to run here (:class:`weftnet.control.node_lock.NodeLock`)."""
-
-    async def wait(self) -> None:
-        """Wait until this node may run."""
-
-    def is_taken(self) -> bool:
-        """Return True while another node runs here."""
-
-    def is_wanted(self) -> bool:
-        """Return True if another node is on standby to take over."""
-
-    def is_held(self) -> bool:
-        """Return True if, after :meth:`leave`, another node holds the lock."""
-
-    def leave(self) -> None:
-        """Release the lock, so that the other node can begin."""
-
-
 class Supervisor:
     """The parent of control and router, which keeps both running. Call :meth:`run` only once.
 
@@ -157,7 +139,7 @@ class Supervisor:
     def __init__(
         self,
         commands: Commands,
-        lock: Lock | None = None,
+        lock: NodeLock | None = None,
         ready_file: Path | None = None,
         serves_pods: bool = False,
         hang_s: float = _HANG_S,
@@ -422,7 +404,7 @@ class Supervisor:
         for process in (Process.NEW_ROUTER, _ROUTER, Process.NEW_CONTROL, _CONTROL):
             await self._stop(process)
 
-    async def _hand_over(self, lock: Lock) -> None:
+    async def _hand_over(self, lock: NodeLock) -> None:
         """Let the standby begin, and wait until its router has replaced ours or it has ended."""
         log.info("another node takes over")
         await self._stop(_CONTROL)
