@@ -15,7 +15,6 @@ die_with_parent()
 if not is_encoded(sys.argv[1:]):
     # The supervisor of 0.6.0 passes option words. `weft router` parses them, and comes back here.
     os.execv(sys.executable, [sys.executable, "-P", "-m", "weftnet.cli", "router", *sys.argv[1:]])
-pinned_files.Start()
 with importing():
     from weftnet.base.stderr import queue_stderr
     from weftnet.base.watchdog import log_stacks_on_hang

@@ -55,7 +55,6 @@ def _load(target: str) -> str:
 def main(role: str) -> None:
     for name in _FIRST[role]:
         importlib.import_module(name)
-    pinned_files.Start().time_s += 3600  # this tree may have been edited just now
     pinned_files.pin(getattr(pinned_files, role))
     early = set(sys.modules)
     waiting = [*_FIRST[role], *_LATER.get(role, ())]

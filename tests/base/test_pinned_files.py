@@ -5,7 +5,6 @@ from __future__ import annotations
 import compileall
 import os
 import py_compile
-import select
 import shutil
 import subprocess
 import sys
@@ -20,13 +19,8 @@ pytestmark = pytest.mark.slow
 
 #: Pins the package ``demo``, waits for a line, and prints the value of the expression in it.
 _PROCESS = """
-import sys
 from importlib import import_module as load
 from weftnet.base import pinned_files
-start = pinned_files.Start()
-if sys.argv[1] == "settled":
-    start.time_s += 3600
-print("started", flush=True)
 pinned_files.pin(["demo"])
 print("pinned", flush=True)
 print(eval(input()))
@@ -55,9 +49,9 @@ def _install(site: Path, release: int) -> None:
     compileall.compile_dir(site, quiet=2, invalidation_mode=mode)
 
 
-def _start(site: Path, mode: str = "settled") -> subprocess.Popen[str]:
+def _start(site: Path) -> subprocess.Popen[str]:
     return subprocess.Popen(
-        [sys.executable, "-c", _PROCESS, mode],
+        [sys.executable, "-c", _PROCESS],
         env=os.environ | {"PYTHONPATH": f"{ROOT}:{site}"},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
@@ -65,14 +59,9 @@ def _start(site: Path, mode: str = "settled") -> subprocess.Popen[str]:
     )
 
 
-def _until_pinned(process: subprocess.Popen[str]) -> int:
-    """Return how often the process has started."""
+def _until_pinned(process: subprocess.Popen[str]) -> None:
     assert process.stdout is not None
-    starts = 0
-    while (line := process.stdout.readline()) == "started\n":
-        starts += 1
-    assert line == "pinned\n"
-    return starts
+    assert process.stdout.readline() == "pinned\n"
 
 
 def _value(process: subprocess.Popen[str], expression: str) -> str:
@@ -114,7 +103,7 @@ def test_after_an_upgrade_no_module_comes_from_the_new_release(tmp_path: Path) -
 
     install(1)
     with subprocess.Popen(
-        [sys.executable, "-S", "-c", _PROCESS, "settled"],
+        [sys.executable, "-S", "-c", _PROCESS],
         cwd=site.parent,
         env={"PYTHONPATH": str(site)},
         stdin=subprocess.PIPE,
@@ -146,17 +135,6 @@ def test_an_extension_gets_the_library_of_its_own_release(tmp_path: Path) -> Non
         _until_pinned(process)
         install(2)
         assert _value(process, "load('demo.fast').RELEASE") == "1"
-
-
-def test_a_process_that_starts_during_an_upgrade_starts_again(tmp_path: Path) -> None:
-    site = tmp_path / "site"
-    _install(site, 1)
-    with _start(site, "at once") as process:
-        assert process.stdout is not None
-        while process.poll() is None and not select.select([process.stdout], [], [], 0.05)[0]:
-            (site / "demo/late.py").touch()
-        assert _until_pinned(process) >= 2
-        assert _value(process, "load('demo.late').RELEASE") == "1"
 
 
 @pytest.mark.parametrize("role", ["SUPERVISOR", "ROUTER", "CONTROL"])

@@ -21,7 +21,6 @@ import ctypes
 import glob
 import os
 import sys
-import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from importlib.machinery import (
@@ -51,8 +50,6 @@ _UNUSED: Final = frozenset(
     | {"distutils", "ensurepip", "idlelib", "lib2to3", "pydoc_data", "tkinter", "turtledemo"}
 )
 _SUFFIXES: Final = ("/__init__.py", *EXTENSION_SUFFIXES, ".py")
-#: Time after the last change of a file during which an installer is assumed to be still running.
-_SETTLE_S: Final = 1.0
 _PROT_READ: Final = 1
 _MAP_PRIVATE: Final = 2
 _MAP_FAILED: Final = ctypes.c_void_p(-1).value
@@ -72,46 +69,20 @@ class _Pin(NamedTuple):
 _pins: Final[dict[str, _Pin]] = {}
 #: The paths of the pinned shared libraries that may not be loaded yet, by file name.
 _libraries: Final[dict[str, str]] = {}
-#: If one of these files has been replaced, Python or Weftnet has been upgraded.
+#: If one of these files has been replaced, Python or Weftnet has been upgraded. They are always
+#: pinned, so that a new file cannot get the same inode.
 _UPGRADE_MARKERS: Final = (os.__file__, __file__)
 
 
-class Start:
-    """The time and environment with which a process started.
-
-    Create this object before the process imports the program or changes its environment.
-    """
-
-    #: This process's record. It is None outside a node, such as in a test that runs a command.
-    noted: Start | None = None
-
-    def __init__(self) -> None:
-        self.time_s = time.time()
-        self.environ = dict(os.environ)
-        Start.noted = self
-
-
 def pin(packages: Iterable[str]) -> None:
-    """Pin the standard library and these packages, except for modules that are loaded already.
-
-    If an installer changed files while the process was starting, the loaded modules may come
-    from two releases. The process then executes itself again, so call this function before any
-    other work.
-    """
-    if (start := Start.noted) is None:
-        return
-    Start.noted = None
+    """Pin the standard library and these packages, except for modules that are loaded already."""
     # Compare the exact type: a cffi library claims to be a module, and vars() would make it build
     # all its functions.
     loaded = {
         vars(each).get("__file__") for each in sys.modules.values() if type(each) is ModuleType
     }
-    paths = {*_files_of(packages)} - loaded
-    changes_s = [_pin(path) for path in paths.union(_UPGRADE_MARKERS)]
-    now_s = time.time()
-    if any(start.time_s - _SETTLE_S < each <= now_s for each in changes_s):
-        time.sleep(_SETTLE_S)
-        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], start.environ)
+    for path in ({*_files_of(packages)} - loaded).union(_UPGRADE_MARKERS):
+        _pin(path)
     sys.meta_path.insert(sys.meta_path.index(PathFinder), _Finder)
 
 
@@ -172,18 +143,17 @@ def _followed(directory: str) -> str:
     return os.path.realpath(directory) if os.path.islink(directory) else directory  # noqa: PTH114
 
 
-def _pin(path: str) -> float:
-    """Map a file into memory if possible. Return its ctime, or 0 if it cannot be opened."""
+def _pin(path: str) -> None:
+    """Map a file into memory if possible."""
     try:
         fd = os.open(path, os.O_RDONLY)
     except OSError:
-        return 0.0
+        return
     status = os.fstat(fd)
     address = _libc.mmap(None, status.st_size or 1, _PROT_READ, _MAP_PRIVATE, fd, 0)
     os.close(fd)
     if address != _MAP_FAILED:
         _pins[path] = _Pin(status.st_ino, address, status.st_size)
-    return status.st_ctime
 
 
 def _is_replaced(path: str) -> bool:

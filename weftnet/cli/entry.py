@@ -26,12 +26,10 @@ def main() -> int:
 
             die_with_parent()
             core_dumps.disable()
-        if sys.argv[1:2] in (["launch"], ["control"]):
+        if sys.argv[1:2] == ["launch"]:  # control pins its files later, after its imports
             from weftnet.base import pinned_files
 
-            pinned_files.Start()
-            if sys.argv[1] == "launch":  # control pins its files later, after its imports
-                pinned_files.pin(pinned_files.SUPERVISOR)
+            pinned_files.pin(pinned_files.SUPERVISOR)
         # The spare, a sidecar of the node's pod, idles on every node. To save memory, it does not
         # load the command-line parser.
         if sys.argv[1:] == ["kube-spare"]:
