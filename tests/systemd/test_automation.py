@@ -255,9 +255,6 @@ def test_a_backup_restores_an_admin_on_other_hardware(site: BootedHosts) -> None
     one.run("weft", "launch", "--detach", METRICS)
     two.shell(one.run("weft", "invite"))
     containers = {host: attach(host) for host in (one, two)}
-    state = "/var/lib/weave/weft-data.db"
-    read = f"import sqlite3; sqlite3.connect('{state}').execute('PRAGMA user_version')"
-    assert "database is locked" in one.ask("/usr/lib/weftnet/bin/python", "-c", read).stderr
     follow(one, page.commands(0))
     check_reachable(containers)
     archive = one.path(f"{HOME}/weft-backup.tar.gz")

@@ -5,8 +5,6 @@ from __future__ import annotations
 import contextlib
 import shutil
 import sys
-import tempfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
@@ -49,7 +47,6 @@ from weftnet.policy.domains import journal
 from weftnet.policy.knowledge import snapshot
 from weftnet.state import key_files
 from weftnet.state.database import StateInUseError
-from weftnet.state.file import wal_path
 from weftnet.state.key_files import KeyFiles
 from weftnet.state.password_record import RECORDS
 from weftnet.state.store import StateStore, remove_state, state_path
@@ -123,23 +120,6 @@ class Removal(msgspec.Struct, frozen=True):
         """Return whether the node has a state file. A file of Weave Net does not count."""
         path = state_path(self.db_prefix)
         return path.exists() and not is_weave_state(path)
-
-    @contextlib.contextmanager
-    def state_copy(self) -> Iterator[StateStore]:
-        """Open a copy of the state file, because a running node keeps the original locked.
-
-        Raises:
-            ConfigError: the state is damaged.
-            OSError: it cannot be copied.
-        """
-        path = state_path(self.db_prefix)
-        with tempfile.TemporaryDirectory(prefix="weft-") as directory:
-            copy = state_path(f"{directory}/")
-            with contextlib.suppress(FileNotFoundError):
-                shutil.copyfile(wal_path(path), wal_path(copy))
-            shutil.copyfile(path, copy)
-            with StateStore.open(f"{directory}/") as store:
-                yield store
 
     def port_of_another_router(self, bridge: str, http_addr: str) -> int | None:
         """Return a TCP port of the mesh or the API that is in use although this node is down."""

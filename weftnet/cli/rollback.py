@@ -19,6 +19,7 @@ from weftnet.host.files import HostFiles
 from weftnet.ipam.address import Cidr
 from weftnet.migration.return_state import ReturnedState, WeavesDocker
 from weftnet.state.database import StateInUseError
+from weftnet.state.snapshot import snapshot
 from weftnet.state.store import StateStore
 
 _WEAVE_NET_API: Final = "127.0.0.1:6784"
@@ -38,7 +39,7 @@ class Rollback:
         if self._node.has_state():
             docker = WeavesDocker(self._files)
             try:
-                with self._node.state_copy() as store:
+                with snapshot(self._node.db_prefix) as store:
                     found += losses(store, docker.containers or ())
             except (ConfigError, OSError) as err:
                 found.append(f"what Weave Net cannot take over is unknown: {err}")

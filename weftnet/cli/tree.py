@@ -43,6 +43,7 @@ COMMANDS: Final = {
     **dict.fromkeys(("stop", "status"), ("node", _NODE)),
     "ui": ("ui", _NODE),
     **dict.fromkeys(("report", "connect", "forget"), ("node", _NODE)),
+    "backup": ("backup", _NODE),
     **dict.fromkeys(("drain", "reset", "hand-back"), ("leave", _NODE)),
     **dict.fromkeys(("invite", "members", "revoke", "admin"), ("members", _MEMBERS)),
     **dict.fromkeys(("attach", "detach"), ("attach", _CONTAINERS)),

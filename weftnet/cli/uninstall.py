@@ -32,6 +32,7 @@ from weftnet.control.run_lock import STANDBY_NAME, RunLock
 from weftnet.linux.devices import PORT
 from weftnet.options.node import LaunchOptions
 from weftnet.state.installation import CONTAINER, own_installation, stored_installation
+from weftnet.state.snapshot import snapshot
 
 #: The programs of the installations whose units systemd finds by itself.
 _PROGRAMS: Final = (Path("/usr/local/lib/weftnet/bin/weft"), Path("/usr/lib/weftnet/bin/weft"))
@@ -106,7 +107,7 @@ def _read_state(node: Removal) -> tuple[set[str], bool]:
     """Return the installation that ran the node last, if any, and whether the node has served."""
     if not node.has_state():
         return set(), False
-    with suppress(ConfigError, OSError), node.state_copy() as state:
+    with suppress(ConfigError, OSError), snapshot(node.db_prefix) as state:
         found, has_served = stored_installation(state), state.has_served()
         if found or not has_served:
             return {found} if found else set(), has_served

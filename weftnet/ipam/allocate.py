@@ -76,6 +76,8 @@ class Allocate(AddressRequest[Cidr], kw_only=True):
         whether the address belongs to an isolated network that is created later.
         """
         context, subnet = queue.context, self.cidr
+        if context.hold_down.is_restoring:
+            return False  # another host may have got that address since the backup
         network_of = context.subnets.allocated_for
         for held in (
             () if self.ident == ANONYMOUS_IDENT else context.state.allocations.of(self.ident)

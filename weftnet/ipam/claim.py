@@ -60,6 +60,8 @@ class Claim(AddressRequest[None], kw_only=True):
         """Grant or refuse the claim if that can be decided now, or else ask the address's owner."""
         context, cidr, addr = queue.context, self.cidr, self.cidr.addr
         state, needs_consent = context.state, not self.no_error_on_unknown
+        if needs_consent and context.hold_down.is_restoring:
+            return False
         if (held := state.allocations.at(addr)) is not None:
             return self._claim_held(queue, held)
         if (network := context.subnets.intruded_by(cidr)) is not None:

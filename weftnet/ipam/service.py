@@ -89,6 +89,7 @@ from weftnet.ipam.settings import IpamSettings
 from weftnet.ipam.status import AllocatorState, IpamView, Waiting
 from weftnet.ipam.store import Allocation, IpamChange, RingEntry, Store
 from weftnet.mesh.interface import Mesh
+from weftnet.state.database import RESTORED
 from weftnet.state.store import StateStore
 
 log = logging.getLogger(__name__)
@@ -136,6 +137,7 @@ class IpamService:
         guard: Guard | None = None,
         listed_nick: ListedNick = NO_LOOKUPS.listed_nick,
         container_at: ContainerAt = NO_LOOKUPS.container_at,
+        end_restore: Callable[[], None] | None = None,
         rng: random.Random | None = None,
     ) -> None:
         """Load the state from the store.
@@ -149,6 +151,7 @@ class IpamService:
         ``forwarding`` returns the peers that still forward frames although their control is down.
         A node in Kubernetes has a ``guard``, which protects the fixed addresses of pods.
         ``listed_nick`` and ``container_at`` supply the names of hosts and containers for messages.
+        ``end_restore`` is given if the state is a backup's, and records that it is up to date now.
 
         Raises:
             ConfigError: the store cannot be read, or contradicts itself.
@@ -174,6 +177,9 @@ class IpamService:
             raise ConfigError(
                 f"--db-prefix: the state file is damaged: {err}; move it away to start afresh"
             ) from err
+        self._end_restore = end_restore
+        if end_restore is not None:
+            self._context.hold_down.begin_restore()
         #: Says which IPv4 and IPv6 addresses a container gets for an allocated address.
         self.plan = plan
         #: The range that all peers allocate from.
@@ -636,6 +642,9 @@ class IpamService:
     async def _serve(self) -> None:
         while True:
             await self._commit()
+            if self._end_restore is not None and not self._context.hold_down.is_restoring:
+                await run_in_thread(self._end_restore, limiter=self._threads)
+                self._end_restore = None
             deadline = self._allocator.next_deadline()
             wait_s = None if deadline is None else max(0.0, deadline - time.monotonic())
             await self._work.wait(wait_s)
@@ -721,6 +730,7 @@ def make_ipam(
             allocation.is_container,
         )
 
+    is_restored = state.setting(RESTORED) is not None
     return IpamService(
         settings.options(mesh.options.name, mesh.options.nick, mesh.options.uid),
         IpamStore(state),
@@ -733,4 +743,5 @@ def make_ipam(
         guard=guard,
         listed_nick=listed_nick,
         container_at=container_at,
+        end_restore=partial(state.set_or_defer, RESTORED, None) if is_restored else None,
     )

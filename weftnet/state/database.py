@@ -89,6 +89,8 @@ class StateAccessError(ConfigError):
 
 #: This setting marks a file on which no node has run yet.
 NEW: Final = "new"
+#: This setting marks the file of a backup, until the restored node has caught up with its peers.
+RESTORED: Final = "restored"
 
 
 def create(path: Path) -> None:

@@ -116,7 +116,12 @@ _Force = Annotated[
 def drain(
     *,
     force: _Force = False,
-    undo: Annotated[bool, typer.Option("--undo", help="Allocate addresses again.")] = False,
+    undo: Annotated[
+        bool,
+        typer.Option(
+            "--undo", help="Allocate addresses again, also after a restore without peers."
+        ),
+    ] = False,
     as_json: opt.AsJson = False,
     http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:

@@ -7,12 +7,16 @@ addresses in it. During the hold-down such hosts send their rings and claim the 
 use. Only afterwards does this node allocate or donate from the range. Peers' requests for the range
 are deferred until then.
 
+A state file from a backup may be of any age. Its hold-down covers every address, including those
+that the file lists as allocated, and no time limit ends it before a peer has sent its ring.
+
 Addresses that other hosts announce as in use (:mod:`weftnet.ipam.allocator.outside`) are likewise
 neither allocated nor donated, for as long as they are announced.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
@@ -49,6 +53,8 @@ class HoldDown:
         self._ranges: list[_HeldRange] = []
         #: True while another host has our name, and so the same space: then nothing is allocated.
         self.has_duplicate_name = False
+        #: True from :meth:`begin_restore` to the end of that hold-down.
+        self.is_restoring = False
         #: Peers' requests that wait for the end of the hold-down, oldest first.
         self._requests: dict[tuple[int, Range], None] = {}
 
@@ -65,6 +71,11 @@ class HoldDown:
         until = max([until, *(one.until for one in self._ranges if one.stale)])
         self._ranges += [_HeldRange(until, one, stale) for one in ranges]
         self.withhold()
+
+    def begin_restore(self) -> None:
+        """Hold down all addresses until :meth:`ring_received`, since the state is a backup's."""
+        self.is_restoring = True
+        self.begin([self._state.universe], math.inf, stale=True)
 
     def set_duplicate_name(self, *, exists: bool) -> None:
         """Withhold all addresses while another host has our name."""
@@ -84,7 +95,7 @@ class HoldDown:
         is_free = self._state.space.free_in
         if self.has_duplicate_name:
             return is_free(where) > 0
-        return any(
+        return self.is_restoring or any(
             held.where.overlaps(where)
             and is_free(Range(max(held.where.start, where.start), min(held.where.end, where.end)))
             for held in self._ranges
@@ -109,6 +120,9 @@ class HoldDown:
         if len(remaining) == len(self._ranges):
             return None
         self._ranges = remaining
+        self.is_restoring &= any(
+            held.where == self._state.universe and held.stale for held in remaining
+        )
         self.withhold()
         # Serve a request even if other ranges are still held down. Otherwise this node could
         # allocate a claimed address before it serves the claim.

@@ -83,11 +83,13 @@ class Shutdown(Request[None]):
 
 
 class Resume(Request[None]):
-    """A request to allocate again after a :class:`Shutdown`."""
+    """A request to allocate again after a :class:`Shutdown`, or after a restore without peers."""
 
     def start(self, allocator: Allocator, now: float) -> None:
         """Resume, and request space from other peers."""
         allocator.lifecycle.resume(self)
+        if allocator.context.hold_down.is_restoring:
+            allocator.context.hold_down.ring_received(now)
         allocator.shares.renew()
         allocator.retry(now)
 

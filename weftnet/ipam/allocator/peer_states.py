@@ -297,6 +297,7 @@ class PeerStates:
             return False
         state.join(theirs.entries, theirs.seeds)
         self._shares.renew()
+        context.hold_down.ring_received(now)
         context.hold_down.begin(state.ring.owned_joined(state.peer), now + HOLD_DOWN_S)
         who = format_peer(peer, context.peers.nick(theirs.peer))
         text = f"this node's ring was seeded separately; it has adopted the ring of {who}"

@@ -38,6 +38,9 @@ def list_waiting(context: Context, requests: Iterable[WaitingRequest[Any]]) -> t
 
 def explain(context: Context, request: WaitingRequest[Any]) -> tuple[str, WaitReason]:
     """Return why one request waits, as a text and as a WaitReason."""
+    if context.hold_down.is_restoring:
+        remedy = "if the network has no other host, run 'weft drain --undo'"
+        return f"a peer's ring, since this host was restored; {remedy}", WaitReason.UNREACHABLE_PEER
     if not context.state.ring:
         return f"{AWAITS_RING}; {_missing_votes(context)}", WaitReason.RING
     if isinstance(request, Claim):
