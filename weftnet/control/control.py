@@ -22,7 +22,7 @@ import contextlib
 import enum
 import os
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
@@ -112,7 +112,7 @@ class ControlPart(NamedTuple):
 
     run: Callable[..., Any]
     awaited: bool = False
-    drain: Callable[[], Awaitable[None]] | None = None
+    drain: Callable[[], Coroutine[Any, Any, None]] | None = None
     stop: Callable[[], Awaitable[None]] | None = None
 
 
