@@ -122,6 +122,7 @@ async def served(
         transport = httpx.ASGITransport(app)
         async with anyio.create_task_group() as tasks:
             await tasks.start(names.run)
+            names.learning.end()
             async with httpx.AsyncClient(
                 transport=transport, base_url="http://127.0.0.1"
             ) as client:

@@ -11,6 +11,7 @@ import anyio
 import pytest
 
 from tests.containers.wires import new_netns
+from tests.nameserver.probe import DROPPED, outcome
 from tests.nameserver.responders import scoped
 from tests.waiting import until
 from weftnet.base.address_plan import IPV4_ONLY
@@ -23,8 +24,9 @@ from weftnet.linux.packet_filter.nft_netlink import owned_table
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.nameserver import namespaces
 from weftnet.nameserver.clients import Clients
-from weftnet.nameserver.embedded import EmbeddedDns
+from weftnet.nameserver.embedded import DOCKERS, EmbeddedDns
 from weftnet.nameserver.scopes import Scopes
+from weftnet.nameserver.server import Learning
 
 pytestmark = [pytest.mark.netns, pytest.mark.anyio]
 
@@ -40,11 +42,18 @@ def containers():
 
 
 @asynccontextmanager
-async def running():
+async def running(*, has_successor=False):
     async with anyio.create_task_group() as tasks:
         scopes = Scopes(None, IPV4_ONLY, lambda _: [])
         yield namespaces.NamespaceServers(
-            HostFiles(), scopes, lambda _: scoped(), Clients(1024), None, tasks
+            HostFiles(),
+            scopes,
+            lambda _: scoped(),
+            Clients(1024),
+            None,
+            tasks,
+            Learning(),
+            lambda: has_successor,
         )
         tasks.cancel_scope.cancel()
 
@@ -58,6 +67,18 @@ async def join(servers, netns, port):
 
 def is_served(netns):
     return bool(netns.run(lambda: read_handles("ip", "weave_dns")))
+
+
+@pytest.mark.parametrize("has_successor", [False, True])
+async def test_queries_are_dropped_only_until_a_successor_comes(containers, has_successor):
+    stays, leaves, _ = containers
+    async with running(has_successor=has_successor) as servers:
+        await join(servers, stays, "stays")
+        await join(servers, leaves, "leaves")
+        servers.leave("leaves")
+    found = [each.run(lambda: outcome(DOCKERS, "db")) for each in (stays, leaves)]
+    refused = "Connection refused (UDP)"  # These namespaces have no resolver of Docker.
+    assert found == [DROPPED if has_successor else refused, refused]
 
 
 async def test_a_reconnect_waits_for_the_earlier_server(containers, monkeypatch):

@@ -12,6 +12,7 @@ import anyio
 import dns.asyncquery
 import dns.message
 
+from tests.nameserver.probe import DROPPED, outcome
 from tests.nameserver.responders import addresses, for_all, responder
 from tests.native.namespace import in_new_netns
 from weftnet.nameserver.clients import Clients
@@ -125,3 +126,13 @@ async def test_an_address_that_has_just_left_is_no_problem(listeners, sync):
     run("ip", "-batch", "-", text=f"addr del {HOSTS[2]}/32 dev lo")
     await sync()
     assert (listeners.problems, listeners.hosts) == ({}, {*HOSTS} - {HOSTS[2]})
+
+
+@with_listeners
+async def test_no_query_is_refused_between_two_servers(listeners, sync):
+    await sync()
+    listeners.drop_queries()
+    for host in HOSTS[:2]:
+        assert [outcome(host, "web", tcp=tcp) for tcp in (False, True)] == [DROPPED] * 2
+    await sync()
+    assert addresses(await dns.asyncquery.tcp(QUERY, HOSTS[0], timeout=10))

@@ -5,21 +5,27 @@ from __future__ import annotations
 import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from ipaddress import ip_address, ip_network
 from pathlib import Path
 
 import anyio
+import dns.asyncquery
 import dns.flags
 import dns.message
 import dns.rcode
 import pytest
 
-from tests.nameserver.responders import ADDRESSES, addresses, for_all, responder
-from tests.nameserver.upstream import PORT, upstream
+from tests.nameserver.responders import ADDRESSES, NOW, ONE, addresses, for_all, responder, scoped
+from tests.nameserver.upstream import PORT, answer, refuse, upstream
+from tests.waiting import until
+from weftnet.mesh.gossip.dns_wire import Name, State
 from weftnet.nameserver import server as module
 from weftnet.nameserver.clients import Clients
+from weftnet.nameserver.directory import Membership, Runtime, Scope
 from weftnet.nameserver.forwarder import DnsForwarder
 from weftnet.nameserver.resolvers import HostResolvers
-from weftnet.nameserver.server import DnsServer
+from weftnet.nameserver.responder import name_of
+from weftnet.nameserver.server import DnsServer, Learning
 from weftnet.nameserver.tcp import MessageStream
 
 pytestmark = pytest.mark.anyio
@@ -119,3 +125,46 @@ async def test_a_port_in_use_is_an_error(tmp_path: Path) -> None:
     async with serving(tmp_path) as served:
         with pytest.raises(OSError, match="in use"):
             DnsServer(served.address, served._responders, served._forwarder, served._clients)
+
+
+@pytest.mark.parametrize("transport", [dns.asyncquery.udp, dns.asyncquery.tcp])
+async def test_no_name_is_denied_while_the_node_learns(transport) -> None:
+    ours, learning, passed_on, found = scoped(), Learning(), [], {}
+    ours.set_scope(Scope((Membership("shop_back", (ip_network("10.40.1.0/24"),)),), Runtime.DOCKER))
+    arriving = ("web", "web.weave.local", "web.shop", "web.shop_back")
+    waiting = (*arriving, "web.other", "none", "9.1.40.10.in-addr.arpa")
+
+    class Runtimes:
+        async def forward(self, query: bytes, *_: object, **__: object) -> bytes:
+            passed_on.append(name_of(query))
+            is_known = name_of(query) == "example.org"
+            return answer(query) if is_known else refuse(query, dns.rcode.NXDOMAIN)
+
+    async def ask(name: str) -> None:
+        response = await transport(dns.message.make_query(name, "A"), HERE, 20, PORT)
+        found[name] = addresses(response) or response.rcode()
+
+    with DnsServer((HERE, PORT), for_all(ours), Runtimes(), Clients(1024), learning) as server:
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(server.run)
+            for name in waiting:
+                tasks.start_soon(ask, name)
+            await until(lambda: server.queries == len(waiting))
+            await ask("db")
+            await ask("example.org")
+            assert found == {"db": ["10.40.1.2"], "example.org": ["192.0.2.7"]}
+            assert passed_on == ["web.other", "example.org"]
+
+            address = int(ip_address("10.40.1.7"))
+            for name in ("web", "web.shop", "web.other"):
+                entry = Name(f"{name}.weave.local.", int(ONE), "c", address)
+                ours._ipv4.merge([(entry, State(0, 0))], NOW)
+            learning.changed.notify_all()
+            await until(lambda: found.keys() >= {*arriving})
+            assert "none" not in found
+
+            learning.end()
+            await until(lambda: found.keys() >= {*waiting})
+            tasks.cancel_scope.cancel()
+    assert [found[name] for name in (*arriving, "web.other")] == [["10.40.1.7"]] * 5
+    assert found["none"] == dns.rcode.NXDOMAIN

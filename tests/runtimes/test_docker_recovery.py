@@ -9,10 +9,13 @@ import json
 import socket
 import sys
 from base64 import b64decode
+from functools import partial
 
 import anyio
 import pytest
 
+from tests.nameserver.probe import ANSWERED, DROPPED, outcome, probing
+from tests.netns.stopping import killed
 from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, start_dockers
 from tests.runtimes.docker_driver import (
     SERVER,
@@ -28,7 +31,9 @@ from weftnet.base import timer_scale
 from weftnet.ipam.address import Cidr
 from weftnet.lab.host import weft_argv, weft_environment
 from weftnet.lab.lab import Lab
+from weftnet.linux.netns import Netns
 from weftnet.migration.weave_file import WeaveState
+from weftnet.nameserver.embedded import DOCKERS
 
 pytestmark = [*NEEDS_DOCKER, pytest.mark.anyio]
 
@@ -66,7 +71,8 @@ async def test_names_and_endpoints_outlast_the_node(docker):
         await docker("run", "-d", "--net=weave", f"--name={name}", *SERVER)
     await until_serves(docker, "web")
     await host.kill_weft()
-    assert await docker("exec", "web", *fetch("db")), "Docker's own resolver serves meanwhile"
+    serves = partial(docker, "exec", "web", *fetch("db"), check=False)
+    await until(serves, "Docker's own resolver takes over from a node that does not return")
     await host.start_weft(peers=[])
     assert await docker("exec", "web", *fetch("db.weave.local"))
     await docker("rm", "-f", "db", "web")
@@ -219,3 +225,43 @@ async def test_reset_removes_the_networks(docker):
     assert "weave" not in await docker("network", "ls")
     assert await docker("ps", "--format={{.Names}}") == "db"
     assert not [*host.run_path.glob("docker/plugins/*.sock")]
+
+
+@pytest.mark.daily
+async def test_no_name_is_denied_until_the_node_stops_for_good():
+    async with Lab(2, containers=0) as lab:
+        first, second = lab.hosts
+        (docker,) = await start_dockers(first)
+        await lab.start_weft()
+        await until_network(docker)
+        await lab.new_guest(second, "db").attach()
+        await docker("run", "-d", "--net=weave", "--name=web", *SERVER)
+        path = docker.netns_path(json.loads(await docker("inspect", "web"))[0])
+
+        def query(name):
+            with Netns.open(path) as netns:
+                return netns.run(lambda: outcome(DOCKERS, name))
+
+        async def replace(*options):
+            await first.hand_over(await first.stand_by(*options, peers=[second.address]))
+
+        await until(lambda: query("db") == ANSWERED, "db is known")
+        with probing(path, DOCKERS, "db") as outcomes:
+            await replace()
+            await until(lambda: query("db") == ANSWERED, "the successor serves")
+            with killed(first, "control"):
+                await until(lambda: outcomes[DROPPED] > 2, "queries are dropped")
+            await until(lambda: query("db") == ANSWERED, "control has returned")
+        assert outcomes.denied() == {}
+
+        async def has_table():
+            listed = await anyio.run_process(["nsenter", f"--net={path}", "nft", "list tables"])
+            return b"weave_dns" in listed.stdout
+
+        await replace("--no-dns")
+        assert not await has_table()
+        await replace()
+        assert await has_table()
+        await first.stop_weft()
+        assert not await has_table()
+        await until(lambda: query("web") == ANSWERED, "Docker's resolver serves")

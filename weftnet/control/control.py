@@ -142,6 +142,9 @@ class Control:
     remedies = Remedies()
     #: The warnings of :func:`weftnet.control.kept_options.keep_options`.
     not_applied: Sequence[NodeWarning] = ()
+    #: Whether another control process will follow if this one ends now. That is so from the moment
+    #: a router forwards, until the whole node stops.
+    has_successor = False
 
     def __init__(self, options: ControlOptions, resources: contextlib.ExitStack) -> None:
         allocation, plan = parse_allocation(options, in_cluster=options.kubernetes)
@@ -223,6 +226,7 @@ class Control:
             if plane.streams is not None:
                 plane.streams.set_router(is_ready=link.core.ready is not None)
             if ready:
+                self.has_successor = True
                 mesh.node.describe(mtu=self.bridge_mtu())
                 mesh.node.end_drain()
                 self._router_ready.emit()
@@ -395,7 +399,7 @@ class Control:
         """Add DNS, except in a pod. With ``--no-dns``, only announce the containers' endpoints."""
         if self.options.kubernetes:
             return None
-        from weftnet.control.names import make_names, runtime_dns
+        from weftnet.control.names import learn_names, make_names, runtime_dns
         from weftnet.nameserver.scopes import Scopes
 
         records = self.containers.attachments.registry.of_containers
@@ -408,9 +412,13 @@ class Control:
             Scopes(self.networks, self.plan, records, runtime_dns, docker),
             filters=self.host.settings.filters_packets,
             has_path=keeper.reaches,
+            has_successor=lambda: self.has_successor,
         )
         if names is not None:
             self._add_task(Stage.NAMES, ControlPart(names.run, awaited=True))
+            former = {*self._store.neighbours(), *self._owner_names()}
+            learn = partial(learn_names, names, self.mesh, self.networks, former, keeper.reaches)
+            self._add_task(Stage.NAMES, ControlPart(learn))
         return names
 
     def _add_floods(self) -> FloodService:

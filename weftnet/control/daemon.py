@@ -121,10 +121,11 @@ async def _run(
             for part in parts:
                 if part.stop is not None:
                     await part.stop()
+            # If the router is gone, the whole node is stopping, since the supervisor stops the
+            # router first. Check that now, because the cancellation closes the router's link.
+            control.has_successor = control.link.core.ready is not None
             tasks.cancel_scope.cancel()
-        # If the router is gone, the whole node is stopping, since weft launch stops the router
-        # first. Only in that case, delete the conntrack entries of the node's port.
-        if control.link.core.ready is None:
+        if not control.has_successor:
             await run_in_thread(delete_flows, options.port)
         control.stopped()
 

@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
+import anyio
 from msgspec.structs import replace
 
 from weftnet.base.address_plan import AddressPlan
-from weftnet.base.errors import ConfigError
+from weftnet.base.errors import ConfigError, WeftError
 from weftnet.base.go.durations import parse_duration
 from weftnet.base.ip import Family, Interface, split_host_port
+from weftnet.base.names import PeerName
+from weftnet.base.trigger import Trigger
 from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.liveness.core import ContainerState
 from weftnet.containers.liveness.service import ContainerLiveness, LivenessVerdict, Watches
@@ -26,20 +30,26 @@ from weftnet.control.membership.mesh_service import MeshService
 from weftnet.docker.endpoints import is_endpoint
 from weftnet.host.firewall.ruleset import dns_table_name
 from weftnet.linux.interface_names import HOST_PREFIX
-from weftnet.linux.packet_filter.redirect import RewriteTables
+from weftnet.linux.packet_filter.redirect import delete_tables
 from weftnet.mesh.gossip.dns_wire import NUMBERS
 from weftnet.nameserver.channel import HasPath
 from weftnet.nameserver.domain import Domain
+from weftnet.nameserver.embedded import stop_dropping
 from weftnet.nameserver.forwarder import PORT
 from weftnet.nameserver.local import AttachedContainer, Idents, LocalNames, ShortNames
 from weftnet.nameserver.scopes import RuntimeDns, Scopes
 from weftnet.nameserver.server import Address
 from weftnet.nameserver.service import NameService, NameSettings
 from weftnet.nameserver.store import NameStore
+from weftnet.networks.service import NetworkService
 from weftnet.options.node import ControlOptions, NameOptions
 from weftnet.state.store import StateStore
 
 _DOCKER_BRIDGE: Final = "docker0"
+#: Maximum time for which a node that has started waits for the names of its former peers.
+_RETURN_S: Final = 5.0
+#: Maximum further time for a peer whose router is still reachable, and so will soon connect.
+_REACHABLE_S: Final = 25.0
 
 
 class Containers:
@@ -154,6 +164,7 @@ def make_names(
     *,
     filters: bool,
     has_path: HasPath,
+    has_successor: Callable[[], bool],
 ) -> NameService | None:
     """Make the DNS service, or return None if DNS is disabled.
 
@@ -165,9 +176,12 @@ def make_names(
     settings = parse_names(options, options.bridge, options.docker_bridge)
     files = containers.attachments.host.files
     host = Containers(scopes, options.bridge, sockets_of(files), containers.ports.is_connected)
-    # Delete the tables that a killed run has left, or that a saved ruleset has restored.
-    RewriteTables(dns_table_name(options.bridge)).delete()
     if options.no_dns:
+        # The previous control process may have left tables that drop the queries.
+        delete_tables(dns_table_name(options.bridge))
+        for path in {record.netns for record in containers.stored}:
+            with suppress(WeftError), files.netns(path) as netns:
+                stop_dropping(netns)
         announce = partial(host.announce, names={})
         _follow_containers(containers, announce)
         if scopes.networks is not None:
@@ -176,7 +190,9 @@ def make_names(
     settings = replace(settings, filters=filters)
     if (allocator := containers.attachments.allocations.allocator) is not None:
         settings = replace(settings, networks=plan.networks(allocator.universe), plan=plan)
-    names = NameService(settings, mesh.node, NameStore(state), host, scopes, files, has_path)
+    names = NameService(
+        settings, mesh.node, NameStore(state), host, scopes, files, has_path, has_successor
+    )
     mesh.signals.topology_changed.connect(lambda _: names.topology_changed())
     mesh.signals.peer_timed_out.connect(names.peer_timed_out)
     mesh.signals.directory_changed.connect(names.directory_changed)
@@ -184,6 +200,38 @@ def make_names(
     containers.persistent.on_rename.append(names.rename_container)
     watch_unmanaged(names.local, containers.liveness, sockets_of(files))
     return names
+
+
+async def learn_names(
+    names: NameService,
+    mesh: MeshService,
+    networks: NetworkService | None,
+    former: Collection[PeerName],
+    has_path: HasPath,
+) -> None:
+    """End the time of learning once the peers have sent their names. Start this before the mesh.
+
+    A neighbour sends its table of names before its connection is established. So the table has
+    arrived when a route exists. The ``former`` peers are awaited too, since they may dial us.
+    """
+    node, changed = mesh.node, Trigger()
+
+    def missing() -> list[PeerName]:
+        peers = {*former, *node.peers.reachable()} - {node.options.name}
+        return [each for each in peers if node.routes.frame_hop(each) is None]
+
+    mesh.signals.topology_changed.connect(lambda _: changed.set())
+    await changed.wait()  # The mesh emits the signal for the first time when it begins to dial.
+    with anyio.move_on_after(_RETURN_S):
+        await mesh.wait_for_first_attempts()
+        while missing():
+            await changed.wait()
+    with anyio.move_on_after(_REACHABLE_S):
+        while any(map(has_path, missing())):
+            await changed.wait()
+    if networks is not None:
+        await networks.fetch_records()
+    names.learning.end()
 
 
 def _follow_containers(containers: ContainerService, changed: Callable[[Idents], object]) -> None:

@@ -3,8 +3,12 @@
 The resolvers of Docker and podman know only the containers of their own host. Listing the node as a
 second resolver would not help, because a client accepts the first NXDOMAIN as final. So the node
 listens in the container's namespace, redirects the queries to itself, and combines its own names
-with the runtime's. The redirection ends with this process. While the node is down, the runtime's
-resolver therefore serves the queries alone.
+with the runtime's.
+
+The redirection ends with this process. A second table then drops the queries until the next control
+process serves them, because the runtime's resolver alone would deny the names of other hosts. That
+table is deleted when the node stops for good. If the node is killed and does not return, the table
+gives the queries back to the runtime's resolver after ``_DROP_S``.
 
 Ref: docs/protocol/dns.md#in-front-of-a-runtimes-resolver.
 """
@@ -30,9 +34,18 @@ from anyio.abc import SocketStream
 from weftnet.base.errors import PlatformError
 from weftnet.base.ip import Family
 from weftnet.base.readiness import wait_readable
+from weftnet.base.timer_scale import scaled
 from weftnet.contract.networks import PODMAN_DOMAIN
 from weftnet.linux.netns import Netns
-from weftnet.linux.packet_filter.redirect import ALIAS_PORT, EXEMPT_MARK, Redirect, redirect_output
+from weftnet.linux.packet_filter.conntrack import delete_flows, delete_translated_flows
+from weftnet.linux.packet_filter.redirect import (
+    ALIAS_PORT,
+    EXEMPT_MARK,
+    Redirect,
+    delete_tables,
+    drop_output,
+    redirect_output,
+)
 from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.forwarder import PORT
 from weftnet.nameserver.responder import (
@@ -42,11 +55,14 @@ from weftnet.nameserver.responder import (
     error_response,
     name_of,
 )
-from weftnet.nameserver.server import DnsServer, Upstream
+from weftnet.nameserver.server import DnsServer, Learning, Upstream
 from weftnet.nameserver.tcp import MessageStream
 
 DOCKERS: Final = "127.0.0.11"
 _TABLE: Final = "weave_dns"
+_DROP_TABLE: Final = "weave_dns_drop"
+#: Maximum time for which queries are dropped while no control process serves them.
+_DROP_S: Final = round(scaled(30.0))
 _OURS: Final = {Family.IPV4: "127.0.0.12", Family.IPV6: "::1"}
 #: Timeout of a query to the runtime's resolver. Docker tries up to three servers for 4 s each.
 _TIMEOUT_S: Final = 13.0
@@ -63,29 +79,47 @@ _FAILURES: Final = (OSError, PlatformError, anyio.EndOfStream, anyio.BrokenResou
 class EmbeddedDns:
     """The DNS server in one namespace, which intercepts the queries that are sent to ``resolvers``.
 
-    The constructor and :meth:`close` block.
+    ``is_running`` is true if programs may have sent queries already. The constructor and
+    :meth:`close` block.
 
     Raises:
         PlatformError: the kernel refused a socket or the redirection.
     """
 
-    def __init__(self, behind: DockersResolver | PodmansResolver, resolvers: Iterable[str]) -> None:
+    def __init__(
+        self,
+        behind: DockersResolver | PodmansResolver,
+        resolvers: Iterable[str],
+        learning: Learning | None = None,
+        is_running: bool = False,
+    ) -> None:
+        self._learning = learning
         self._resources = contextlib.ExitStack()
         self._servers: list[DnsServer] = []
         try:
-            behind.netns.run(partial(self._open, behind, list(resolvers)))
+            behind.netns.run(partial(self._open, behind, list(resolvers), is_running))
         except OSError as err:
             self.close()
             reason = err.strerror or str(err)
             raise PlatformError("serve DNS in", behind.netns.path, reason) from err
 
-    def _open(self, behind: DockersResolver | PodmansResolver, resolvers: list[str]) -> None:
+    def _open(
+        self, behind: DockersResolver | PodmansResolver, resolvers: list[str], is_running: bool
+    ) -> None:
         for family, ours in _OURS.items():
             if originals := tuple(each for each in resolvers if Family.of(each) is family):
-                server = DnsServer((ours, 0), lambda _: behind.responder, behind, behind.share)
+                server = DnsServer(
+                    (ours, 0), lambda _: behind.responder, behind, behind.share, self._learning
+                )
                 self._servers.append(self._resources.enter_context(server))
                 wanted = Redirect(originals, PORT, ours, server.ports)
                 self._resources.enter_context(redirect_output(_TABLE, wanted))
+                if is_running:
+                    # Delete the conntrack entries, or a client that keeps its socket open would
+                    # not reach this server. Its packets would also start the new table's time.
+                    delete_flows(PORT)
+                    delete_translated_flows(originals, PORT)
+                drop_output(_DROP_TABLE, originals, PORT, ours, _DROP_S)
 
     async def run(self) -> None:
         """Serve until cancelled."""
@@ -96,6 +130,12 @@ class EmbeddedDns:
     def close(self) -> None:
         """End the redirection, and close the sockets, which keep the namespace alive."""
         self._resources.close()
+
+
+def stop_dropping(netns: Netns) -> None:
+    """Leave a namespace's queries to the runtime's resolver when no server runs. This blocks."""
+    with contextlib.suppress(PlatformError):
+        netns.run(partial(delete_tables, _DROP_TABLE))
 
 
 class Share:

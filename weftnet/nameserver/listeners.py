@@ -31,11 +31,11 @@ from weftnet.host.firewall.ruleset import dns_table_name
 from weftnet.linux.listeners import is_held_by, udp_listeners
 from weftnet.linux.packet_filter.conntrack import delete_translated_flows
 from weftnet.linux.packet_filter.nft_events import NftEvents
-from weftnet.linux.packet_filter.redirect import Redirect, RewriteTables
+from weftnet.linux.packet_filter.redirect import Redirect, RewriteTables, delete_tables
 from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.forwarder import PORT, DnsForwarder
 from weftnet.nameserver.responder import Responder
-from weftnet.nameserver.server import ANYWHERE, Address, DnsServer
+from weftnet.nameserver.server import ANYWHERE, Address, DnsServer, Learning
 
 log = logging.getLogger(__name__)
 
@@ -99,6 +99,7 @@ class Listeners:
         bridge: str,
         *,
         redirects: bool,
+        learning: Learning | None = None,
     ) -> None:
         #: The addresses that are served, the most useful ones first.
         self.addresses: list[Address] = []
@@ -108,6 +109,7 @@ class Listeners:
         self._responders = responders
         self._forwarder = forwarder
         self._clients = clients
+        self._learning = learning
         self._proc = proc
         self._redirects = redirects
         #: Why the kernel has refused the redirection.
@@ -148,10 +150,10 @@ class Listeners:
                     self._refusal = _why_refused(err)
                     log.warning("cannot redirect port 53, binding it", extra=kv(err=self._refusal))
                     self._redirects = False
-                    self.close()
         if not self._redirects:
             self._keep_only(wanted)
             errors = self._open(wanted, tasks)
+            await run_in_thread(self.close)
         for address, error in list(errors.items()):
             if error.errno == errno.EADDRNOTAVAIL and (self._redirects or address[0] in own):
                 del errors[address]  # The address was removed from its bridge in the meantime.
@@ -198,8 +200,23 @@ class Listeners:
                     on_change()
 
     def close(self) -> None:
-        """End the redirection."""
-        self._tables.delete()
+        """End the redirection, or the dropping of queries that a previous process has begun."""
+        delete_tables(self._tables.name)
+
+    def drop_queries(self) -> None:
+        """Drop the queries until the next control process serves them.
+
+        A refusal would send a client on to its next resolver, which denies the network's names.
+        The queries are redirected to port 0, because any user could bind the servers' former ports.
+        """
+        served = [host for host, port in self.addresses if port == PORT and host not in ANYWHERE]
+        redirects = [
+            Redirect(hosts, PORT, hosts[0], (0, 0))
+            for family in Family
+            if (hosts := tuple(each for each in served if Family.of(each) is family))
+        ]
+        with suppress(OSError):
+            self._tables.apply(redirects)
 
     async def _redirect(
         self, hosts: list[str], own: Collection[str], tasks: TaskGroup
@@ -251,7 +268,9 @@ class Listeners:
         for address in wanted:
             if address not in self._running:
                 try:
-                    server = DnsServer(address, self._responders, self._forwarder, self._clients)
+                    server = DnsServer(
+                        address, self._responders, self._forwarder, self._clients, self._learning
+                    )
                 except OSError as err:
                     errors[address] = err
                     continue

@@ -41,7 +41,6 @@ from weftnet.linux.errors import NetnsError, NetnsGoneError
 from weftnet.linux.link_events import LinkEvents
 from weftnet.linux.links import find_link_of
 from weftnet.linux.netns import Netns
-from weftnet.linux.packet_filter.conntrack import delete_flows
 from weftnet.linux.routes import route
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.nameserver.clients import OUTSIDE, Clients, interface_to
@@ -52,11 +51,11 @@ from weftnet.nameserver.embedded import (
     EmbeddedDns,
     PodmansResolver,
     Share,
+    stop_dropping,
 )
-from weftnet.nameserver.forwarder import PORT
 from weftnet.nameserver.responder import ScopedResponder
 from weftnet.nameserver.scopes import Scopes
-from weftnet.nameserver.server import Upstream
+from weftnet.nameserver.server import Learning, Upstream
 
 log = logging.getLogger(__name__)
 
@@ -100,7 +99,10 @@ class _Namespace(msgspec.Struct):
 
 
 class NamespaceServers:
-    """The DNS servers in containers, by namespace path. ``upstream`` is the host's forwarder."""
+    """The DNS servers in containers, by namespace path. ``upstream`` is the host's forwarder.
+
+    ``has_successor`` returns whether another control process will follow if this one ends now.
+    """
 
     def __init__(
         self,
@@ -110,7 +112,11 @@ class NamespaceServers:
         clients: Clients,
         upstream: Upstream,
         tasks: TaskGroup,
+        learning: Learning,
+        has_successor: Callable[[], bool],
     ) -> None:
+        self._learning = learning
+        self._has_successor = has_successor
         self._files = files
         self._scopes = scopes
         self._responder = responder
@@ -283,7 +289,7 @@ class NamespaceServers:
                 await self._follow_bridges(netns, space, bridge)
             else:
                 behind = DockersResolver(netns, space.responder, space.share, space.described)
-                async with _serving(space, behind, [DOCKERS]):
+                async with self._serving(space, behind, [DOCKERS]):
                     await anyio.sleep_forever()
         finally:
             self._count -= 1
@@ -309,7 +315,28 @@ class NamespaceServers:
                             behind = PodmansResolver(
                                 netns, space.responder, space.share, theirs, self._upstream
                             )
-                            await server.enter_async_context(_serving(space, behind, wanted))
+                            await server.enter_async_context(self._serving(space, behind, wanted))
+
+    @contextlib.asynccontextmanager
+    async def _serving(
+        self, space: _Namespace, behind: DockersResolver | PodmansResolver, resolvers: list[str]
+    ) -> AsyncIterator[None]:
+        server = await run_in_thread(
+            EmbeddedDns, behind, resolvers, self._learning, space.is_running
+        )
+        is_interrupted = True
+        try:
+            async with anyio.create_task_group() as tasks:
+                tasks.start_soon(server.run)
+                space.served.set()
+                yield
+                is_interrupted = False
+                tasks.cancel_scope.cancel()
+        finally:
+            with anyio.CancelScope(shield=True):
+                if not (is_interrupted and space.records and self._has_successor()):
+                    await run_in_thread(stop_dropping, behind.netns)
+                await run_in_thread(server.close)
 
     async def _wait_for(self, path: str, space: _Namespace) -> Netns:
         """Poll until the namespace is mounted at ``path``, since the mount causes no event.
@@ -335,26 +362,6 @@ class NamespaceServers:
             return self._files.netns(path)
         except NetnsGoneError, NetnsError:
             return None
-
-
-@contextlib.asynccontextmanager
-async def _serving(
-    space: _Namespace, behind: DockersResolver | PodmansResolver, resolvers: list[str]
-) -> AsyncIterator[None]:
-    server = await run_in_thread(EmbeddedDns, behind, resolvers)
-    try:
-        async with anyio.create_task_group() as tasks:
-            tasks.start_soon(server.run)
-            space.served.set()
-            if space.is_running:
-                # Delete the conntrack entries, or a client that keeps its socket open would
-                # continue to reach the previous server.
-                await run_in_thread(behind.netns.run, partial(delete_flows, PORT))
-            yield
-            tasks.cancel_scope.cancel()
-    finally:
-        with anyio.CancelScope(shield=True):
-            await run_in_thread(server.close)
 
 
 def _reason(error: BaseException) -> str:

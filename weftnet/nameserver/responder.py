@@ -160,6 +160,10 @@ class Responder:
             return None
         return self._build(query, self._find, tcp=tcp, keep=not tcp)
 
+    def lacks_name(self, query: bytes) -> bool:
+        """Return whether a query is for an unknown name that a container may have."""
+        return is_error(self.respond(query) or b"")
+
     def _build(
         self,
         query: bytes,
@@ -355,6 +359,20 @@ class ScopedResponder(Responder):
             return error_response(query, dns.rcode.NXDOMAIN)
         return response
 
+    def lacks_name(self, query: bytes) -> bool:
+        """Return whether a query is for an unknown name that a container may have.
+
+        This includes unknown names that are normally passed on: a single label, ``NAME.NETWORK``,
+        ``SERVICE.PROJECT`` of Compose, whose networks are called ``PROJECT_NAME``, and reverse
+        queries, since a network may have any subnet.
+        """
+        if (response := self.respond(query)) is not None:
+            return is_error(response)
+        zone = name_of(query).partition(".")[2]
+        networks = [each.network.lower() for each in self.scope.networks]
+        zones = ("", PODMAN_DOMAIN, *networks, *(each.rpartition("_")[0] for each in networks))
+        return zone.endswith(".arpa") or (zone in zones and not self.match(query).entries)
+
     def match(self, query: bytes) -> Match:
         """Look up the name of a query as a container's name without our domain."""
         return self._directory.lookup_short_name(self.scope, name_of(query))
@@ -447,6 +465,11 @@ def _wire(name: dns.name.Name) -> bytes:
 def is_query(message: bytes) -> bool:
     """Return whether a message has a header, and is not itself a response."""
     return len(message) >= HEADER_LEN and not message[2] & 0x80
+
+
+def is_error(response: bytes) -> bool:
+    """Return whether a response has a code other than NOERROR, such as NXDOMAIN."""
+    return len(response) >= HEADER_LEN and response[3] & 15 != dns.rcode.NOERROR
 
 
 def error_response(query: bytes, rcode: int) -> bytes:

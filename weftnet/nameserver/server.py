@@ -2,13 +2,16 @@
 
 Each wake-up reads all waiting datagrams, up to ``BURST``, so a burst of queries is cheap. Queries
 for the overlay's names get their response at once. Other queries go to the forwarder.
+
+After its start, the node lacks the names of other hosts. Until it has learned them, a query that it
+would have to deny waits instead.
 """
 
 from __future__ import annotations
 
 import errno
 import socket
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, Protocol, Self
 
@@ -19,7 +22,8 @@ from anyio.abc import SocketStream, TaskGroup
 from weftnet.base.ip import Family
 from weftnet.base.readiness import readiness_of
 from weftnet.base.signals import Signal
-from weftnet.nameserver.responder import Responder, error_response, is_query
+from weftnet.base.trigger import Notification
+from weftnet.nameserver.responder import Responder, error_response, is_error, is_query
 from weftnet.nameserver.tcp import MessageStream
 
 #: Maximum number of datagrams that are read before other tasks get their turn.
@@ -31,6 +35,8 @@ _RECEIVE_BUFFER: Final = 1 << 20
 IDLE_S: Final = 8.0
 #: Maximum number of queries on one TCP connection.
 QUERIES_MAX: Final = 128
+#: Maximum number of queries that wait for the names of other hosts. Further ones are dropped.
+_WAITING_MAX: Final = 4096
 
 #: The wildcard addresses, each with the socket option that reports a datagram's destination.
 ANYWHERE: Final = {
@@ -69,6 +75,33 @@ class Admission(Protocol):
         """Release a socket that :meth:`take` has reserved."""
 
 
+class Learning:
+    """The time after the node's start in which it may still lack names of other hosts."""
+
+    def __init__(self) -> None:
+        self.is_over = False
+        #: Notified when names may have arrived.
+        self.changed = Notification()
+        self._waiting = 0
+
+    def end(self) -> None:
+        """Record that the node has the names of all peers that it can reach."""
+        self.is_over = True
+        self.changed.notify_all()
+
+    async def wait_while(self, lacks_name: Callable[[], bool]) -> bool:
+        """Wait while a query lacks its name; return False if too many queries wait already."""
+        while not self.is_over and lacks_name():
+            if self._waiting >= _WAITING_MAX:
+                return False
+            self._waiting += 1
+            try:
+                await self.changed.wait()
+            finally:
+                self._waiting -= 1
+        return True
+
+
 class DnsServer:
     """The server of one address; close it or use it as a context manager.
 
@@ -84,6 +117,7 @@ class DnsServer:
         responders: Callable[[str], Responder],
         forwarder: Upstream,
         clients: Admission,
+        learning: Learning | None = None,
     ) -> None:
         self.address = address
         #: Emitted after each burst of datagrams.
@@ -91,6 +125,7 @@ class DnsServer:
         self._responders = responders
         self._forwarder = forwarder
         self._clients = clients
+        self._learning = learning
         #: The number of all queries, and the number of those that were forwarded.
         self.queries = 0
         self.forwarded = 0
@@ -140,6 +175,27 @@ class DnsServer:
                     self._read(tasks)
                     self.queried.emit()
 
+    async def _respond(self, query: bytes, client: str, *, tcp: bool = False) -> bytes:
+        """Return the response to a query, which is empty if nothing is to be sent."""
+        if (learning := self._learning) is not None and not learning.is_over:
+            if not await learning.wait_while(lambda: self._responders(client).lacks_name(query)):
+                return b""
+            if not learning.is_over:
+                # A name with dots looks external, but a container of another host may have it.
+                if not is_error(response := await self._resolve(query, client, tcp=tcp)):
+                    return response
+                if not await learning.wait_while(lambda: True):
+                    return b""
+        return await self._resolve(query, client, tcp=tcp)
+
+    async def _resolve(self, query: bytes, client: str, *, tcp: bool) -> bytes:
+        response = self._responders(client).respond(query, tcp=tcp)
+        return await self._forward(query, client, tcp=tcp) if response is None else response
+
+    async def _forward(self, query: bytes, client: str, *, tcp: bool = False) -> bytes:
+        self.forwarded += 1
+        return await self._forwarder.forward(query, client, tcp=tcp)
+
     # --- UDP -------------------------------------------------------------------------------------
 
     def _read(self, tasks: TaskGroup) -> None:
@@ -157,10 +213,12 @@ class DnsServer:
                 if responder is None:
                     response: bytes | None = _refusal(query)
                 elif (response := responder.cached(query)) is None:
+                    if self._learning is not None and not self._learning.is_over:
+                        tasks.start_soon(self._reply, self._respond, query, client)
+                        continue
                     response = responder.respond(query)
                 if response is None:
-                    self.forwarded += 1
-                    tasks.start_soon(self._forward, query, client)
+                    tasks.start_soon(self._reply, self._forward, query, client)
                 elif response:
                     send(response, client)
             except BlockingIOError:
@@ -168,10 +226,12 @@ class DnsServer:
             except OSError:
                 continue  # a client that is gone, or unreachable
 
-    async def _forward(self, query: bytes, client: _Client) -> None:
-        response = await self._forwarder.forward(query, client[0])
-        with suppress(OSError):  # The client is gone, or our address has been removed.
-            self._send(response, client)
+    async def _reply(
+        self, resolve: Callable[[bytes, str], Awaitable[bytes]], query: bytes, client: _Client
+    ) -> None:
+        if response := await resolve(query, client[0]):
+            with suppress(OSError):  # The client is gone, or our address has been removed.
+                self._send(response, client)
 
     def _receive_anywhere(self, size: int) -> tuple[bytes, _Client]:
         query, control, _, client = self._udp.recvmsg(size, _PKTINFO_SPACE)
@@ -217,11 +277,7 @@ class DnsServer:
             with anyio.fail_after(IDLE_S):
                 query = await messages.receive()
             self.queries += 1
-            response = self._responders(client).respond(query, tcp=True)
-            if response is None:
-                self.forwarded += 1
-                response = await self._forwarder.forward(query, client, tcp=True)
-            if not response:
+            if not (response := await self._respond(query, client, tcp=True)):
                 return
             with anyio.fail_after(IDLE_S):  # Give up on a client that does not read.
                 await messages.send(response)

@@ -6,6 +6,7 @@
     async with anyio.create_task_group() as tasks:
         await tasks.start(names.run)       # this host's names are in the table
         ...
+        names.learning.end()               # the names of other hosts have arrived
         names.topology_changed()           # routers have joined or left
         names.reconcile_soon()             # containers were attached or detached
 
@@ -18,8 +19,8 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from functools import lru_cache, partial
 from ipaddress import IPv4Interface, IPv4Network
 from itertools import chain
@@ -57,7 +58,7 @@ from weftnet.nameserver.namespaces import NamespaceServers
 from weftnet.nameserver.resolvers import HostResolvers
 from weftnet.nameserver.responder import Responder, ScopedResponder
 from weftnet.nameserver.scopes import Scopes
-from weftnet.nameserver.server import ANYWHERE, Address
+from weftnet.nameserver.server import ANYWHERE, Address, Learning
 from weftnet.nameserver.status import NO_ADDRESS, NamesView
 from weftnet.nameserver.store import NameStore
 from weftnet.nameserver.table import all_entries
@@ -99,6 +100,7 @@ class NameService:
     """The DNS service of one node.
 
     Construct it before the mesh has connections, and call its methods in the event loop.
+    ``has_successor`` returns whether another control process will follow if this one ends now.
 
     Raises:
         ConfigError: the stored names cannot be read.
@@ -116,8 +118,11 @@ class NameService:
         scopes: Scopes,
         files: HostFiles,
         has_path: HasPath | None = None,
+        has_successor: Callable[[], bool] = lambda: False,
     ) -> None:
         self.domain = settings.domain
+        self.learning = Learning()
+        self._has_successor = has_successor
         self._settings = settings
         self._mesh = mesh
         self._updates = Trigger()
@@ -160,6 +165,7 @@ class NameService:
             files.proc,
             settings.bridges[0],
             redirects=redirects,
+            learning=self.learning,
         )
         self._scopes, self._files = scopes, files
         self._directory = Directory(self._tables, settings.domain)
@@ -184,11 +190,19 @@ class NameService:
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled. The task counts as started when this host's names are known."""
         links = LinkEvents(ipv6=self._settings.plan.prefix is not None)
-        with links, closing(self._listeners):
+        with links, ExitStack() as at_exit:
+            at_exit.callback(self._close_listeners)
             async with anyio.create_task_group() as tasks:
                 self._tasks = tasks
                 self.namespaces = NamespaceServers(
-                    self._files, self._scopes, self._scoped, self._clients, self._forwarder, tasks
+                    self._files,
+                    self._scopes,
+                    self._scoped,
+                    self._clients,
+                    self._forwarder,
+                    tasks,
+                    self.learning,
+                    self._has_successor,
                 )
                 self._follow_networks()
                 listeners, notify = self._listeners, self.reconcile_soon
@@ -251,6 +265,7 @@ class NameService:
         self._ipv6.set_legacy_peers(self._mesh.legacy_peers())
         for channel in self._channels:
             channel.topology_changed()
+        self.learning.changed.notify_all()
         if not self._is_settled():
             self.reconcile_soon()
 
@@ -330,6 +345,12 @@ class NameService:
 
     # --- internals -------------------------------------------------------------------------------
 
+    def _close_listeners(self) -> None:
+        if self._settings.filters and self._has_successor():
+            self._listeners.drop_queries()
+        else:
+            self._listeners.close()
+
     def _is_settled(self) -> bool:
         return all(channel.is_settled for channel in self._channels)
 
@@ -350,6 +371,7 @@ class NameService:
             self._directory.change_endpoints(int(change.host), change.gone, change.new)
             if self._directory.generation != before:
                 self._forget_clients()
+                self.learning.changed.notify_all()
 
         def networks_changed() -> None:
             nonlocal known

@@ -359,6 +359,10 @@ class NetworkService:
         if not node.ipam.durable_ring:
             with suppress(AllocationError):
                 await node.ipam.prime(RING_S)
+        await self.fetch_records()
+
+    async def fetch_records(self) -> None:
+        """Wait a limited time for the networks and endpoints of the peers that are reachable."""
         self._core.replication.catch_up()
         while self._core.replication.is_catching_up:  # noqa: ASYNC110
             await anyio.sleep(_POLL_S)

@@ -12,7 +12,8 @@ import shutil
 import subprocess
 import time
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import httpx
@@ -20,6 +21,7 @@ import pytest
 
 from tests.containers.runtimes.fake_docker import docker_at
 from tests.migration.bolt_file import CONTAINER, VALUES, bolt_file
+from tests.nameserver.probe import ANSWERED, DROPPED, probing
 from tests.netns.containers.names import (
     FOREIGN,
     UPSTREAM,
@@ -30,6 +32,7 @@ from tests.netns.containers.names import (
     start_upstream,
 )
 from tests.netns.node.successors import RANGE, start, weave_net_was_here
+from tests.netns.stopping import killed
 from tests.netns.support import TOOLS, netns
 from tests.waiting import until
 from weftnet.lab.host import Host
@@ -187,6 +190,39 @@ async def test_with_systemd_resolved() -> None:
         assert time.monotonic() - start < 5
         assert "status: SERVFAIL" in failed.stdout
         assert "sends the node's queries back to it" in await host.weft_status()
+
+
+@pytest.mark.daily
+async def test_no_name_is_denied_while_control_is_replaced() -> None:
+    """The first host has no configured peer, so it cannot tell from its options that it has one."""
+    async with named_hosts(2) as lab:
+        first, second = lab.hosts
+        web, db = await new_container(lab, first, "web"), await new_container(lab, second, "db")
+        with ExitStack() as held:
+            probes = []
+            for host, client, name in ((first, web, "db"), (second, db, "web")):
+                await until(partial(dig, client, name), f"{name} is known")
+                (server,) = await host.expose()
+                probes.append(held.enter_context(probing(client.namespace.net_path, server, name)))
+            here, there = probes
+
+            async def until_more(outcome: str) -> None:
+                before = here[outcome]
+                await until(lambda: here[outcome] > before + 2, f"queries are {outcome}")
+
+            with killed(first, "control"):
+                await until_more(DROPPED)
+            await until_more(ANSWERED)
+            await first.hand_over(await first.stand_by(peers=[]))
+            await until_more(ANSWERED)
+        assert (here.denied(), there.denied()) == ({}, {})
+
+        for host in lab.hosts:
+            await host.stop_weft()
+        assert "weave_dns" not in (await first.run("nft", "list tables")).stdout
+        await first.start_weft(peers=[], attach=False)
+        response = await web.run("dig", "+time=20", "+tries=1", "db.weave.local")
+        assert "NXDOMAIN" in response.stdout, "a node whose peers are down has to deny"
 
 
 @pytest.mark.daily

@@ -1,7 +1,8 @@
 """This module uses nftables to redirect a port to a server in this process.
 
-:func:`redirect_output` uses DNAT for the packets that a namespace sends. :class:`RewriteTables`
-rewrites the port of the packets that the host receives.
+:func:`redirect_output` uses DNAT for the packets that a namespace sends, and :func:`drop_output`
+discards them between two such redirections. :class:`RewriteTables` rewrites the port of the packets
+that the host receives.
 """
 
 from __future__ import annotations
@@ -22,20 +23,24 @@ from weftnet.linux.packet_filter.nft_netlink import (
     ADDRESS_KEY,
     CREATE,
     DELETE,
+    TYPE_INTEGER,
     Message,
     add_elements,
     base_chain,
     change_table,
     compare,
+    ct,
     data,
     expression,
     load,
     lookup,
     match,
     meta,
+    named_set,
     number,
     owned_table,
     rule,
+    update,
     verdict,
 )
 
@@ -46,6 +51,7 @@ ALIAS_PORT: Final = 65053
 #: The priority of our NAT chains. The first translation wins, so they run before the chains that
 #: publish containers' ports, both those of runtimes (-100) and those of the node.
 _BEFORE_DNAT: Final = -102
+_AFTER_REDIRECTION: Final = _BEFORE_DNAT + 1
 _BEFORE_CONNTRACK, _AFTER_FILTERS = -500, 10_000
 #: Offsets of the source and the destination address in the IP header.
 _SOURCE: Final = {Family.IPV4: 12, Family.IPV6: 8}
@@ -53,6 +59,13 @@ _DESTINATION: Final = {Family.IPV4: 16, Family.IPV6: 24}
 _SOURCE_PORT, _DESTINATION_PORT = 0, 2
 #: The redirected protocols, each with the offset of the checksum in its header.
 _CHECKSUM: Final[dict[int, int]] = {socket.IPPROTO_UDP: 6, socket.IPPROTO_TCP: 16}
+#: Offsets of the sequence number and the flags in the TCP header, and the flags RST and ACK.
+_SEQUENCE, _FLAGS, _REFUSED = 4, 13, b"\x14"
+_NOT_EXEMPT: Final = meta(uapi.NFT_META_MARK) + compare(
+    uapi.NFT_CMP_NEQ, EXEMPT_MARK.to_bytes(4, sys.byteorder)
+)
+_ICMP_HEADER_LEN: Final = 8
+_YEAR_S: Final = 365 * 24 * 3600
 
 
 class Redirect(msgspec.Struct, frozen=True):
@@ -81,17 +94,14 @@ def redirect_output(table: str, wanted: Redirect) -> NetlinkSocket:
     mark = EXEMPT_MARK.to_bytes(4, sys.byteorder)
     rules = []
     for address in wanted.addresses:
-        to_address = match(
-            uapi.NFT_PAYLOAD_NETWORK_HEADER, _DESTINATION[family], uapi.NFT_CMP_EQ, pack(address)
-        )
+        to_address = _is_sent_to(address)
         for protocol, port in zip(_CHECKSUM, wanted.ports, strict=True):
             rules += [
                 rule(
                     "output",
                     _port_is(protocol, _DESTINATION_PORT, wanted.port) + to_address,
-                    meta(uapi.NFT_META_MARK) + compare(uapi.NFT_CMP_NEQ, mark),
-                    _constant(uapi.NFT_REG_2, pack(wanted.target)),
-                    _dnat(family, port, number(uapi.NFTA_NAT_REG_ADDR_MIN, uapi.NFT_REG_2)),
+                    _NOT_EXEMPT,
+                    _dnat_to(wanted.target, port),
                 ),
                 rule(
                     "output",
@@ -104,11 +114,65 @@ def redirect_output(table: str, wanted: Redirect) -> NetlinkSocket:
     return owned_table(table, [chain, *rules], family)
 
 
+def drop_output(table: str, addresses: Sequence[str], port: int, target: str, for_s: int) -> None:
+    """Add a table that drops what this thread's namespace sends to a port, unless it is redirected.
+
+    The table outlives the process. The kernel ends the dropping ``for_s`` seconds after the first
+    packet, in case no process returns to replace or delete the table.
+
+    A drop on output would make the sender's system call fail. So the packets are sent to the
+    loopback address ``target``, and dropped when they arrive. A flow that was redirected earlier
+    still leads to the closed port of that server, so its ICMP errors are dropped instead.
+
+    Raises:
+        OSError: the kernel refused.
+    """
+    family, key = Family.of(target), _constant(uapi.NFT_REG_1, bytes(4))
+    begin = key + lookup("begun", inverted=True) + update("dropping") + update("begun")
+    is_dropping, drop = key + lookup("dropping"), verdict(uapi.NF_DROP)
+    content = [
+        named_set("begun", (TYPE_INTEGER, 4), _YEAR_S, 1),
+        named_set("dropping", (TYPE_INTEGER, 4), for_s, 1),
+        base_chain("output", "nat", uapi.NF_INET_LOCAL_OUT, _AFTER_REDIRECTION),
+        base_chain("errors", "filter", uapi.NF_INET_LOCAL_OUT, _AFTER_REDIRECTION),
+        base_chain("input", "filter", uapi.NF_INET_LOCAL_IN, _BEFORE_CONNTRACK),
+    ]
+    for address in addresses:
+        error = _is_error_for(address, target)
+        content += [rule("errors", error, begin), rule("errors", error, is_dropping, drop)]
+    for protocol in _CHECKSUM:
+        for address in addresses:
+            sent = _port_is(protocol, _DESTINATION_PORT, port) + _is_sent_to(address) + _NOT_EXEMPT
+            content += [
+                rule("output", sent, begin),
+                rule("output", sent, is_dropping, _dnat_to(target, ALIAS_PORT)),
+            ]
+        arrives = _port_is(protocol, _DESTINATION_PORT, ALIAS_PORT) + _is_sent_to(target)
+        content.append(rule("input", arrives, is_dropping, drop))
+    _replace_table(table, family, content)
+
+
+def delete_tables(table: str) -> None:
+    """Try to delete the IPv4 and the IPv6 table of this name from this thread's namespace."""
+    for family in Family:
+        with suppress(OSError):
+            if read_handles(family.nft, table):
+                _replace_table(table, family, [])
+
+
+def _replace_table(table: str, family: Family, content: Sequence[Message]) -> None:
+    """Replace a table in one transaction; without ``content``, delete it."""
+    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
+        new = [CREATE, *content] if content else []
+        change_table(kernel, table, [CREATE, DELETE, *new], family.nft)
+
+
 class RewriteTables:
     """The host's IPv4 and IPv6 tables that redirect a port to servers on other ports.
 
     The tables do not have the flag "owner", because a saved ruleset that includes owned tables
-    would not load while they exist. All methods block.
+    would not load while they exist. If the server has ended, or its ports are 0, a client gets no
+    response at all. All methods block.
     """
 
     def __init__(self, name: str) -> None:
@@ -123,17 +187,10 @@ class RewriteTables:
             found = read_handles(family.nft, self.name)
             if self._applied.get(family, ([], [])) == (wanted, found) and (found or not wanted):
                 continue
-            content = [CREATE, *_port_rewrites(family, wanted)] if wanted else []
-            with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
-                change_table(kernel, self.name, [CREATE, DELETE, *content], family.nft)
+            _replace_table(self.name, family, [*_port_rewrites(family, wanted)] if wanted else [])
             self._applied[family] = wanted, read_handles(family.nft, self.name)
             changed = True
         return changed
-
-    def delete(self) -> None:
-        """Try to delete the tables, including those left by a killed process or a saved ruleset."""
-        with suppress(OSError):
-            self.apply(())
 
 
 def _port_rewrites(family: Family, redirects: Sequence[Redirect]) -> Iterator[Message]:
@@ -182,6 +239,14 @@ def _port_rewrites(family: Family, redirects: Sequence[Redirect]) -> Iterator[Me
                     uapi.NFT_PAYLOAD_TRANSPORT_HEADER, checksum, uapi.NFT_CMP_EQ, bytes(2)
                 )
                 yield rule("input", query, has_none, _set_port(_DESTINATION_PORT, port, 0))
+            else:
+                # Drop the reset by which a closed port refuses a connection. UDP needs no such
+                # rule: its ICMP error quotes the rewritten port, so it matches no client's socket.
+                refuses = (
+                    match(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, offset, uapi.NFT_CMP_EQ, value)
+                    for offset, value in ((_FLAGS, _REFUSED), (_SEQUENCE, bytes(4)))
+                )
+                yield rule("output", response, *refuses, verdict(uapi.NF_DROP))
             yield rule("input", query, _set_port(_DESTINATION_PORT, port, checksum))
             yield rule("output", response, _set_port(_SOURCE_PORT, each.port, checksum))
 
@@ -214,6 +279,33 @@ def _port_is(protocol: int, offset: int, port: int) -> bytes:
     is_protocol = meta(uapi.NFT_META_L4PROTO) + compare(uapi.NFT_CMP_EQ, bytes([protocol]))
     is_port = match(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, offset, uapi.NFT_CMP_EQ, port.to_bytes(2))
     return is_protocol + is_port
+
+
+def _is_sent_to(address: str) -> bytes:
+    offset = _DESTINATION[Family.of(address)]
+    return match(uapi.NFT_PAYLOAD_NETWORK_HEADER, offset, uapi.NFT_CMP_EQ, pack(address))
+
+
+def _is_error_for(address: str, target: str) -> bytes:
+    """Match the ICMP error to a client whose flow DNAT has sent from ``address`` to ``target``."""
+    is_ipv4 = (family := Family.of(target)) is Family.IPV4
+    protocol = socket.IPPROTO_ICMP if is_ipv4 else socket.IPPROTO_ICMPV6
+    destination = uapi.NFT_CT_DST_IP if is_ipv4 else uapi.NFT_CT_DST_IP6
+    quoted = _ICMP_HEADER_LEN + _DESTINATION[family]
+    return (
+        meta(uapi.NFT_META_L4PROTO)
+        + compare(uapi.NFT_CMP_EQ, bytes([protocol]))
+        + match(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, quoted, uapi.NFT_CMP_EQ, pack(target))
+        + ct(uapi.NFT_CT_DIRECTION)
+        + compare(uapi.NFT_CMP_EQ, bytes([uapi.IP_CT_DIR_REPLY]))
+        + ct(destination, attribute(uapi.NFTA_CT_DIRECTION, bytes([uapi.IP_CT_DIR_ORIGINAL])))
+        + compare(uapi.NFT_CMP_EQ, pack(address))
+    )
+
+
+def _dnat_to(address: str, port: int) -> bytes:
+    register = number(uapi.NFTA_NAT_REG_ADDR_MIN, uapi.NFT_REG_2)
+    return _constant(uapi.NFT_REG_2, pack(address)) + _dnat(Family.of(address), port, register)
 
 
 def _dnat(family: Family, port: int, address_register: bytes = b"") -> bytes:
