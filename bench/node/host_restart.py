@@ -1,4 +1,4 @@
-"""A benchmark of the longest gap in an encrypted ping while a booted host replaces its node.
+"""A benchmark of lost pings and denied DNS queries while a booted host replaces its node.
 
 docs/benchmarks/method.md describes the method.
 """
@@ -9,12 +9,15 @@ import json
 import shutil
 import tempfile
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
 from bench.figures import Figures, Rounds, at_most
 from bench.system.load import add_round
 from tests.lab.kubernetes.traffic import Silence
+from tests.nameserver.probe import ANSWERED, Outcomes, probing
 from tests.systemd import roots
 from tests.systemd.machine import Machine, Switch
 from tests.waiting import until_sync
@@ -53,13 +56,15 @@ def run(rounds: int = ROUNDS) -> Figures:
 def _measure_rounds(one: Machine, two: Machine, rounds: int) -> Figures:
     one.run("weft", "launch", "--detach")
     two.shell(one.run("weft", "invite"))
-    addresses = {}
+    addresses, resolvers = {}, {}
     for host in (one, two):
         shutil.copy(roots.package(), host.path(_PACKAGE))
         host.run("ip", "netns", "add", _CONTAINER)
-        addresses[host] = host.run("weft", "attach", _CONTAINER).strip()
+        addresses[host] = host.run("weft", "attach", "--hostname", host.name, _CONTAINER).strip()
+        resolvers[host] = host.run("weft", "expose").strip()
     gaps_ms: Rounds = {}
     durations_s: Rounds = {}
+    denied: Rounds = {}
     for number in range(rounds):
         changed, other = (one, two) if number % 2 else (two, one)
         for name, command in (
@@ -67,18 +72,23 @@ def _measure_rounds(one: Machine, two: Machine, rounds: int) -> Figures:
             ("upgrade", f"dpkg --install {_PACKAGE}"),
             ("systemctl", "systemctl restart weft"),
         ):
-            gap_ms, duration_s = _measure(changed, command, other, addresses[changed])
+            with _querying(changed, resolvers[changed], other.name) as outcomes:
+                gap_ms, duration_s = _measure(changed, command, other, addresses[changed])
+            add_round(denied, {name: sum(outcomes.denied().values())})
             add_round(gaps_ms, {name: gap_ms})
             add_round(durations_s, {name: duration_s})
-    return evaluate(gaps_ms, durations_s)
+    return evaluate(gaps_ms, durations_s, denied)
 
 
-def evaluate(gaps_ms: Rounds, durations_s: Rounds) -> Figures:
-    """Return the gap and the duration of each command, and the worse handover of each round."""
+def evaluate(gaps_ms: Rounds, durations_s: Rounds, denied: Rounds) -> Figures:
+    """Return the gap and the duration of each command, and the figures of both handovers."""
     figures = Figures()
     worse = list(map(max, gaps_ms["set"], gaps_ms["upgrade"], strict=True))
     text = "longest gap of an encrypted ping during weft set or an upgrade, the worse"
     figures.median("host_restart_gap_ms", worse, text, at_most(200), "0 ms")
+    both = [sum(each) for each in zip(denied["set"], denied["upgrade"], strict=True)]
+    text = "DNS queries denied during weft set and an upgrade, in all rounds"
+    figures.put("host_restart_denied_queries", sum(both), text, at_most(0), "0", rounds=both)
     commands = {
         "set": "weft set",
         "upgrade": "an upgrade of the package",
@@ -89,6 +99,17 @@ def evaluate(gaps_ms: Rounds, durations_s: Rounds) -> Figures:
     for name, what in commands.items():
         figures.median(f"host_{name}_s", durations_s[name], f"duration of {what}", form="0.0 s")
     return figures
+
+
+@contextmanager
+def _querying(host: Machine, resolver: str, name: str) -> Iterator[Outcomes]:
+    """Let a host's container query a name, which has to resolve before and after the block."""
+    with probing(str(host.path("/run/netns", _CONTAINER)), resolver, name) as outcomes:
+        until_sync(lambda: outcomes[ANSWERED], f"the first response for {name}")
+        outcomes.clear()
+        yield outcomes
+        before = outcomes[ANSWERED]
+        until_sync(lambda: outcomes[ANSWERED] > before, f"a further response for {name}")
 
 
 def _measure(changed: Machine, command: str, other: Machine, address: str) -> tuple[float, float]:

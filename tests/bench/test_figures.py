@@ -180,9 +180,11 @@ def test_the_worse_direction_counts_for_a_second_worker() -> None:
 def test_the_gap_of_a_host_is_the_worse_handover_of_each_round() -> None:
     gaps_ms = {"set": [30, 250, 40], "upgrade": [220, 50, 60], "systemctl": [1500] * 3}
     durations_s = {"set": [11, 12, 13], "upgrade": [20, 21, 22], "systemctl": [2] * 3}
-    figures = host_restart.evaluate(gaps_ms, durations_s)
+    denied = {"set": [0, 2, 0], "upgrade": [0, 0, 1], "systemctl": [90] * 3}
+    figures = host_restart.evaluate(gaps_ms, durations_s, denied)
     assert values(figures) == {
         "host_restart_gap_ms": 220,
+        "host_restart_denied_queries": 3,
         "host_set_gap_ms": 40,
         "host_upgrade_gap_ms": 60,
         "host_systemctl_gap_ms": 1500,
