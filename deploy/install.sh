@@ -13,7 +13,7 @@ prefix=${PREFIX:-/usr/local}
 prefix=${prefix%/}
 stage=${DESTDIR:-}
 home=$prefix/lib/weftnet
-units="weft.service weft-control.service weft-router.service"
+old_units="weft-control.service weft-router.service" # of 0.6.0; weft reload enables weft.service in their place
 # These two programs do not look for their files below each prefix.
 network_manager=/etc/NetworkManager/conf.d/70-weft.conf
 podman_plugin=/usr/local/libexec/netavark/weave
@@ -39,13 +39,8 @@ reload() { # let systemd know of new or removed units
     ! has_systemd || systemctl daemon-reload
 }
 
-runs_removed_files() { # whether a service still runs the Python of this installation
-    has_systemd || return 1
-    # shellcheck disable=SC2086
-    for pid in $(systemctl show --property=MainPID --value $units); do
-        ! grep -qsxzF "$home/bin/python" "/proc/$pid/cmdline" || return 0
-    done
-    return 1
+runs_removed_files() { # whether the service still runs the Python of this installation
+    has_systemd && grep -qsxzF "$home/bin/python" "/proc/$(systemctl show --property=MainPID --value weft)/cmdline"
 }
 
 stop_node() { # return 3 if the host keeps another node or installation
@@ -62,7 +57,7 @@ stop_node() { # return 3 if the host keeps another node or installation
     [ /proc/1/root -ef / ] || return 0
     # shellcheck disable=SC2086
     if has_systemd && systemctl cat weft.service | grep -qF "ExecStart=$prefix/bin/weft "; then
-        systemctl disable --now $units
+        systemctl disable --now weft.service $old_units
     fi
     ! grep -qsxzF "$home/bin/python" /proc/[0-9]*/cmdline || "$home/bin/weft" stop || return 1
     say "a node's key, state and options stay; if this host is to leave its network, 'weft reset' comes first"
@@ -72,7 +67,7 @@ remove_files() { # all but the environment
     (
         cd "$stage$prefix/" 2>/dev/null || exit 0
         rm -rf share/weftnet share/doc/weftnet
-        for unit in $units; do rm -f "lib/systemd/system/$unit"; done
+        for unit in weft.service $old_units; do rm -f "lib/systemd/system/$unit"; done
         rm -f bin/weft lib/systemd/network/70-weft.link lib/systemd/network/70-weft.network \
             share/man/man1/weft.1.gz share/man/man1/weft-*.1.gz share/bash-completion/completions/weft \
             share/zsh/site-functions/_weft share/fish/vendor_completions.d/weft.fish
@@ -135,7 +130,7 @@ install)
     reload
     case $prefix in
     /usr | /usr/local) ;;
-    *) say "for systemd to find the units, run: cp -r $prefix/lib/systemd /etc; systemctl daemon-reload" ;;
+    *) say "for systemd to find the unit, run: cp -r $prefix/lib/systemd /etc; systemctl daemon-reload" ;;
     esac
     [ -n "$stage" ] || [ ! /proc/1/root -ef / ] || "$prefix/bin/weft" host-init
     [ -n "$stage" ] || "$prefix/bin/weft" reload ||
@@ -158,8 +153,7 @@ uninstall)
     case $(readlink "$stage$podman_plugin") in "$home"/*) rm "$stage$podman_plugin" ;; esac
     rmdir "$stage${podman_plugin%/*}" 2>/dev/null || true # other plugins may be in it
     reload
-    # shellcheck disable=SC2086
-    ! runs_removed_files || systemctl try-restart $units
+    ! runs_removed_files || systemctl try-restart weft
     ;;
 *)
     echo "usage: install.sh [install|uninstall]" >&2

@@ -4,7 +4,7 @@
 #   tools/tree.sh [--bundle] DIRECTORY
 #
 # lib/weftnet is the environment from tools/environment.sh, which explains --bundle. The other files are the systemd
-# units, manual pages, completion, the Compose override, the alert rules, the dashboard, the manual and the examples.
+# unit, manual pages, completion, the Compose override, the alert rules, the dashboard, the manual and the examples.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 source tools/common.sh
@@ -31,7 +31,7 @@ sed 's|/../lib/weftnet/bin/python|/python|' "$tree/bin/weft" >"$home/bin/weft"
 chmod 755 "$home"/lib/python*/site-packages/weftnet/cni/stub/weft-cni
 install -m 755 deploy/install.sh "$tree"
 
-install -D -m 644 -t "$tree/lib/systemd/system" deploy/systemd/*.service
+install -D -m 644 -t "$tree/lib/systemd/system" deploy/systemd/weft.service
 install -D -m 644 -t "$tree/lib/systemd/network" weftnet/host/dropins/70-weft.{link,network}
 install -D -m 644 weftnet/host/dropins/70-weft-networkmanager.conf "$tree/lib/NetworkManager/conf.d/70-weft.conf"
 install -D -m 644 -t "$share/weftnet" deploy/compose/compose.yaml deploy/helm/weftnet/files/{alerts.yaml,dashboard.json}

@@ -1,4 +1,4 @@
-"""Tests of the units in deploy/systemd: their settings, and the commands that they run."""
+"""Tests of the files in deploy/systemd: their settings, and the commands that the unit runs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from weftnet.cli.main import app
 from weftnet.control.password import CREDENTIAL
 
 UNITS = ROOT / "deploy" / "systemd"
-SERVICES = sorted(UNITS.glob("*.service"))
+SERVICE = UNITS / "weft.service"
 
 
 def _settings(path: Path) -> dict[str, list[str]]:
@@ -31,9 +31,8 @@ def _settings(path: Path) -> dict[str, list[str]]:
     return found
 
 
-@pytest.mark.parametrize("path", SERVICES, ids=lambda path: path.name)
-def test_service(path: Path) -> None:
-    settings = _settings(path)
+def test_service() -> None:
+    settings = _settings(SERVICE)
     assert settings["Type"] == ["notify"]
     assert settings["NoNewPrivileges"] == ["yes"]
     assert settings["LimitCORE"] == ["0"], "keys must not reach a core file"
@@ -49,12 +48,11 @@ def test_service(path: Path) -> None:
     assert {option for option in options if option.startswith("--")} <= known
 
 
-@pytest.mark.parametrize("path", SERVICES, ids=lambda path: path.name)
-def test_boot(path: Path) -> None:
+def test_boot() -> None:
     """Containers start after the node, and no series of quick failures is the last."""
-    unit = path.read_text(encoding="ascii").partition("[Service]")[0]
+    unit = SERVICE.read_text(encoding="ascii").partition("[Service]")[0]
     assert "StartLimitIntervalSec=0" in unit.splitlines()
-    settings = _settings(path)
+    settings = _settings(SERVICE)
     assert {"podman-restart.service", "kubelet.service"} <= set(settings["Before"][0].split())
     # what weft stop has ended is not started again
     assert settings["Restart"] == ["on-failure"]
@@ -63,10 +61,9 @@ def test_boot(path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.skipif(which("systemd-analyze") is None, reason="systemd is not installed")
-def test_systemd_verifies_the_units_without_warnings(tmp_path: Path) -> None:
-    for path in SERVICES:
-        text = path.read_text(encoding="ascii").replace("/usr/local/bin/weft", "/bin/true")
-        (tmp_path / path.name).write_text(text)
+def test_systemd_verifies_the_unit_without_warnings(tmp_path: Path) -> None:
+    text = SERVICE.read_text(encoding="ascii").replace("/usr/local/bin/weft", "/bin/true")
+    (tmp_path / SERVICE.name).write_text(text)
     argv = ["systemd-analyze", "verify", "--man=no", *map(str, tmp_path.iterdir())]
     done = subprocess.run(argv, capture_output=True, text=True, timeout=60, check=False)
     if "Failed to" in done.stderr:
@@ -74,62 +71,44 @@ def test_systemd_verifies_the_units_without_warnings(tmp_path: Path) -> None:
     assert not [line for line in done.stderr.splitlines() if "weft" in line]
 
 
-def test_the_split_units_conflict_with_the_single_unit() -> None:
-    assert [path.name for path in SERVICES] == [
-        "weft-control.service",
-        "weft-router.service",
-        "weft.service",
-    ]
-    whole = _settings(UNITS / "weft.service")
-    assert whole["Conflicts"] == ["weft-control.service weft-router.service"]
-    for name in ("weft-control.service", "weft-router.service"):
-        assert _settings(UNITS / name)["Conflicts"] == ["weft.service"]
-
-
-@pytest.mark.parametrize("name", ["weft.service", "weft-control.service"])
-def test_state_outlives_the_unit_and_no_password_is_in_it(name: str) -> None:
-    settings = _settings(UNITS / name)
+def test_state_outlives_the_unit_and_no_password_is_in_it() -> None:
+    settings = _settings(SERVICE)
     assert settings["StateDirectory"] == ["weave"]
     assert settings["StateDirectoryMode"] == ["0700"]
     # its content distinguishes a stopped node from one that was never launched
     assert settings["RuntimeDirectoryPreserve"] == ["yes"]
     # host-local writes there, and systemd passes over a directory that is missing
     assert "-+/bin/mkdir -p -m 755 /var/lib/cni" in settings["ExecStartPre"]
-    assert settings["ReadWritePaths"] == ["-/var/lib/cni", "-/run/docker/plugins"]
+    assert settings["ReadWritePaths"] == ["-/etc/weft", "-/var/lib/cni", "-/run/docker/plugins"]
     (start,) = settings["ExecStart"]
     assert "password" not in start
-    assert f"#LoadCredential={CREDENTIAL}:" in (UNITS / name).read_text(encoding="ascii")
+    assert f"#LoadCredential={CREDENTIAL}:" in SERVICE.read_text(encoding="ascii")
 
 
-def test_every_service_reads_the_variables() -> None:
-    for name in ("weft.service", "weft-control.service", "weft-router.service"):
-        assert _settings(UNITS / name)["EnvironmentFile"] == ["-/etc/weft/weft.env"]
-        assert _settings(UNITS / name)["Environment"] == ["WEFT_ENV_FILE=/etc/weft/weft.env"]
-        assert _settings(UNITS / name)["RestartPreventExitStatus"] == ["78"]
-    router = _settings(UNITS / "weft-router.service")
-    assert router["UnsetEnvironment"] == ["WEAVE_PASSWORD WEAVE_PASSWORD_OLD"]
+def test_only_the_node_reads_the_variables() -> None:
+    settings = _settings(SERVICE)
+    assert "EnvironmentFile" not in settings
+    assert settings["Environment"] == ["WEFT_ENV_FILE=/etc/weft/weft.env"]
+    assert settings["RestartPreventExitStatus"] == ["78"]
 
 
 def test_capabilities_are_minimal() -> None:
-    router = _settings(UNITS / "weft-router.service")
-    assert router["CapabilityBoundingSet"] == ["CAP_NET_ADMIN CAP_NET_RAW CAP_BPF CAP_PERFMON"]
-    assert router["RestrictNamespaces"] == ["yes"]
-    for name in ("weft.service", "weft-control.service"):
-        settings = _settings(UNITS / name)
-        # what it may not do itself, and does not fail without
-        assert settings["ExecStartPre"][0].startswith("-+")
-        assert "modprobe br_netfilter" in settings["ExecStartPre"][0]
-        (capabilities,) = settings["CapabilityBoundingSet"]
-        # containers are entered, the host's packet filter is written, and DNS is on port 53
-        assert (
-            capabilities
-            == "CAP_NET_ADMIN CAP_NET_BIND_SERVICE CAP_NET_RAW CAP_SYS_ADMIN CAP_SYS_PTRACE"
-        )
-        assert settings["RestrictNamespaces"] == ["net"]
-        assert "ProtectKernelTunables" not in settings, "/proc/sys/net is written"
-        assert "AF_NETLINK" in settings["RestrictAddressFamilies"][0].split()
-    for name in ("weft.service", "weft-router.service"):
-        assert _settings(UNITS / name)["DeviceAllow"] == ["/dev/net/tun rw"]
+    settings = _settings(SERVICE)
+    # what it may not do itself, and does not fail without
+    assert settings["ExecStartPre"][0].startswith("-+")
+    assert "modprobe br_netfilter" in settings["ExecStartPre"][0]
+    assert settings["CapabilityBoundingSet"][0].split() == [
+        "CAP_DAC_READ_SEARCH",  # weft.env may belong to another user
+        "CAP_NET_ADMIN",
+        "CAP_NET_BIND_SERVICE",  # DNS is on port 53
+        "CAP_NET_RAW",
+        "CAP_SYS_ADMIN",  # containers are entered
+        "CAP_SYS_PTRACE",
+    ]
+    assert settings["RestrictNamespaces"] == ["net"]
+    assert "ProtectKernelTunables" not in settings, "/proc/sys/net is written"
+    assert "AF_NETLINK" in settings["RestrictAddressFamilies"][0].split()
+    assert settings["DeviceAllow"] == ["/dev/net/tun rw"]
 
 
 @pytest.mark.parametrize(

@@ -246,7 +246,7 @@ def test_stop_removes_the_sockets_and_modes_are_tight(control: Control) -> None:
     refused = weft("stop", "--control-socket", str(control.link))
     assert refused.returncode == 1
     assert f"(control is process {control.pid}); " in refused.stderr
-    assert "systemctl stop weft-control weft-router" in refused.stderr
+    assert "stop control and the router where you have started them" in refused.stderr
     with FakeRouter(control.link) as router:
         assert isinstance(router.receive(), Snapshot)
         control.signal(signal.SIGTERM)

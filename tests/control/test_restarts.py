@@ -39,12 +39,9 @@ def test_the_reason_for_the_end_of_a_child(restarts, status, has_hung, reason):
     assert said(restarts) == [f"router {reason}"]
 
 
-@pytest.mark.parametrize(
-    ("unit", "process"), [("weft", "node"), ("weft-control", "control"), ("weft-router", "router")]
-)
-def test_the_units_record_crashes_and_no_planned_stop(restarts, tmp_path, unit, process):
+def test_the_unit_records_crashes_and_no_planned_stop(restarts, tmp_path):
     (line,) = re.findall(
-        r"^ExecStopPost=-\+(.*)", (UNITS / f"{unit}.service").read_text(), re.MULTILINE
+        r"^ExecStopPost=-\+(.*)", (UNITS / "weft.service").read_text(), re.MULTILINE
     )
     argv = shlex.split(re.sub(r"([$%])\1", r"\1", line).replace("/run/weave", str(tmp_path)))
 
@@ -58,10 +55,10 @@ def test_the_units_record_crashes_and_no_planned_stop(restarts, tmp_path, unit, 
     for words in ("exit-code exited 1", "watchdog killed ALRM", "oom-kill killed KILL", "protocol"):
         stop(words)
     assert said(restarts) == [
-        f"{process} exited with status 1",
-        f"{process} hung, and was ended by the watchdog",
-        f"{process} was ended by the OOM killer",
-        f"{process} ended without a shutdown, as by SIGKILL or the OOM killer",
+        "node exited with status 1",
+        "node hung, and was ended by the watchdog",
+        "node was ended by the OOM killer",
+        "node ended without a shutdown, as by SIGKILL or the OOM killer",
     ]
     for _ in range(20):
         stop("signal killed KILL")

@@ -379,7 +379,7 @@ async def esp_follows_the_route(_: Hosts) -> None:
 
 
 @_scenario
-async def programs_load_with_the_capabilities_of_the_routers_unit(hosts: Hosts) -> None:
+async def programs_load_with_the_capabilities_of_the_unit(hosts: Hosts) -> None:
     """Check with this kernel's verifier, which refuses more than later ones."""
     await hosts.lab.new_node("unit").run(*load_command(), env=weft_environment(), timeout_s=400.0)
 

@@ -19,6 +19,7 @@ from tests.docs.pages import Page
 from tests.systemd import roots
 from tests.systemd.examples import follow
 from tests.systemd.machine import HOME, NEEDS_MACHINES, Machine, Switch
+from tests.systemd.test_package import children, main_pid
 from tests.tree import ROOT
 from tests.waiting import until_sync
 
@@ -112,10 +113,6 @@ def members(host: Machine) -> list[tuple[str, str, bool]]:
     return sorted((each["NickName"], each["Role"], each["Reachable"]) for each in listed)
 
 
-def main_pids(hosts: list[Machine]) -> list[str]:
-    return [host.run("systemctl", "show", "-P", "MainPID", "weft") for host in hosts]
-
-
 def attach(host: Machine) -> str:
     """Give the host a container, and return its address."""
     return host.shell("ip netns add c1; weft attach c1").strip()
@@ -136,9 +133,10 @@ def check_upgrade(desk: Workstation, hosts: list[Machine]) -> None:
         "dpkg-deb -Zzstd -z1 --build files next.deb"
     )
     desk.inventory["vars"]["weftnet_package"] = "next.deb"
-    before = main_pids(hosts)
+    before = {host: (main_pid(host), children(host)) for host in hosts}
     assert desk.converge() == {host.name for host in hosts}
-    assert all(new != old for new, old in zip(main_pids(hosts), before, strict=True))
+    for host, (pid, replaced) in before.items():
+        assert (main_pid(host), children(host) & replaced) == (pid, set())
     times = []
     for host in hosts:
         log = host.path("/var/log/dpkg.log").read_text()
@@ -155,12 +153,12 @@ def check_options(desk: Workstation, hosts: list[Machine]) -> None:
     for host in hosts:
         assert "weft_warnings" in host.run("curl", "--silent", "127.0.0.1:6782/metrics")
 
-    before = main_pids(hosts)
+    before = [children(host) for host in hosts]
     variables["weftnet_options"] = ["--metrics-adr=127.0.0.1:6782"]
     failed = desk.play()
     assert failed.returncode != 0
     assert re.findall(r"(?m)^(\w+) +: .* failed=1", failed.stdout) == ["host1"]
-    assert main_pids(hosts) == before
+    assert [children(host) for host in hosts] == before
 
     variables["weftnet_options"] = [METRICS]
     desk.inventory["hosts"]["host2"]["weftnet_options"] = []

@@ -3,28 +3,37 @@
 from __future__ import annotations
 
 import json
+import os
+import shutil
+import signal
 import time
 from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
+from tests.systemd import roots
 from tests.systemd.machine import NEEDS_MACHINES, Machine
 from tests.systemd.streams import no_ping_lost
-from tests.systemd.test_package import attach, installed_hosts, main_pid
+from tests.systemd.test_package import attach, children, installed_hosts, main_pid
 from tests.waiting import until_sync
 from weftnet.lab.host import find_pids
+from weftnet.linux.syscalls import pidfd_open, pidfd_send_signal
 
 pytestmark = [*NEEDS_MACHINES, pytest.mark.xdist_group("changes")]
 
 ENV_FILE = "/etc/weft/weft.env"
 DROP_IN = "/run/systemd/system/weft.service.d/test.conf"
 OWN_UNIT = "/etc/systemd/system/weft.service"
+REINSTALL = "dpkg --install /srv/weftnet.deb"
 
 
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Machine, Machine]]:
     with installed_hosts(tmp_path_factory.mktemp("hosts")) as booted:
+        for host in booted:
+            shutil.copy(roots.package(), host.path("/srv/weftnet.deb"))
         yield booted
 
 
@@ -46,6 +55,25 @@ def use_earlier_unit(host: Machine) -> None:
     earlier = "s|^ExecReload=.*|ExecReload=/bin/kill -HUP $MAINPID|; s|^NotifyAccess=.*||"
     host.shell(f"sed '{earlier}' /usr/lib/systemd/system/weft.service >{OWN_UNIT}")
     host.run("systemctl", "daemon-reload")
+
+
+@contextmanager
+def held_change(host: Machine, command: str) -> Iterator[None]:
+    """Run a command as the unit "change", and keep its change from ending during the block.
+
+    The old router is suspended, so it cannot hand over.
+    """
+    netns = str(host.path("/proc/1/ns/net"))
+    (router,), (control,) = (find_pids(netns, role) for role in ("router", "control"))
+    pidfd_send_signal(pidfd := pidfd_open(router), signal.SIGSTOP)
+    try:
+        host.run("systemd-run", "--quiet", "--collect", "--unit=change", "sh", "-c", command)
+        until_sync(lambda: not Path(f"/proc/{control}").exists(), "the handover")
+        yield
+    finally:
+        with suppress(ProcessLookupError):
+            pidfd_send_signal(pidfd, signal.SIGCONT)
+        os.close(pidfd)
 
 
 def connect(hosts: tuple[Machine, Machine]) -> str:
@@ -72,14 +100,6 @@ def test_status_shows_restarts_by_systemd_but_no_planned_ones(
     assert restarts() == []
     one.shell(f"kill -KILL {main_pid(one)}")
     until_sync(lambda: restarts() == ["node was killed by SIGKILL"], "the crash is shown")
-    one.shell("systemctl stop weft; systemctl start weft-control weft-router")
-    try:
-        one.run("systemctl", "kill", "--signal=SEGV", "weft-router")
-        one.run("systemctl", "kill", "--signal=KILL", "weft-control")
-        shown = ["control was killed by SIGKILL", "router was killed by SIGSEGV"]
-        until_sync(lambda: sorted(restarts()[1:]) == shown, "both crashes are shown")
-    finally:
-        one.run("systemctl", "stop", "weft-router", "weft-control")
 
 
 def test_the_doctor_proves_the_network_and_finds_a_restart_loop(
@@ -104,7 +124,7 @@ def test_options_change_without_a_lost_packet(hosts: tuple[Machine, Machine]) ->
     one, two = hosts
     began_s = time.time()  # the journal also has the nodes that earlier tests have killed
     address = connect(hosts)
-    pids = [main_pid(host) for host in hosts]
+    pids = [(main_pid(host), children(host)) for host in hosts]
     with no_ping_lost(one, "c1", address):
         assert outcome(one, "set", "--dns-ttl", "7")["Node"] == "restarted"
         two.write(ENV_FILE, "WEAVE_MTU=1300\n")
@@ -112,23 +132,18 @@ def test_options_change_without_a_lost_packet(hosts: tuple[Machine, Machine]) ->
         two.run("systemctl", "reload", "weft")
     assert one.run("weft", "set") == "--dns-ttl=7\n"
     assert two.run("cat", "/sys/class/net/weave/mtu") == "1300\n"
-    for host, before in zip(hosts, pids, strict=True):
-        pid = main_pid(host)
-        assert pid not in (before, "0")
+    for host, (pid, before) in zip(hosts, pids, strict=True):
+        after = children(host)
+        assert (main_pid(host), len(after), after & before) == (pid, 2, set())
         assert "settings-not-applied" not in host.run("weft", "status")
-        assert (
-            len(host.run("cat", "/sys/fs/cgroup/system.slice/weft.service/cgroup.procs").split())
-            == 3
-        )
         assert "router ready" in host.run("systemctl", "show", "-P", "StatusText", "weft")
         assert not outcome(host, "launch", "--detach")["Changed"]
         host.run("systemctl", "reload", "weft")
-        assert main_pid(host) == pid
+        assert (main_pid(host), children(host)) == (pid, after)
         host.run("systemctl", "stop", "weft")
         log = host.shell(f"journalctl --sync; journalctl --unit=weft --since=@{began_s:.6f}")
-        assert log.count("standing by for the node that runs here") == 1
+        assert log.count("replacing control and the router") == 1
         assert "SIGKILL" not in log
-        assert "not our child" not in log
         assert host.run("systemctl", "show", "-P", "Result", "weft") == "success\n"
 
 
@@ -138,9 +153,9 @@ def test_a_failed_change_leaves_node_and_file(hosts: tuple[Machine, Machine]) ->
     pid, content = main_pid(one), one.run("cat", ENV_FILE)
     with no_ping_lost(one, "c1", address):
         for option, cause in (
-            ("--trusted-subnets=lan", "is not a subnet"),  # the command finds it
-            ("--host=198.51.100.7", "not an address of this host"),  # the standby does
-            ("--http-addr=0.0.0.0:6784", "would open the API"),  # only the new control does
+            ("--trusted-subnets=lan", "is not a subnet"),  # the new control finds it on standby
+            ("--host=198.51.100.7", "not an address of this host"),  # the supervisor does
+            ("--http-addr=0.0.0.0:6784", "would open the API"),  # the new control does at its start
         ):
             refused = one.ask("weft", "set", option)
             assert refused.returncode == 1
@@ -175,7 +190,7 @@ def test_a_mistake_in_the_file_is_not_retried(hosts: tuple[Machine, Machine], li
 
 @pytest.mark.daily
 @pytest.mark.parametrize("number", [0, 1], ids=["debian-12", "debian-13"])
-def test_a_successor_has_the_drop_ins_and_the_watchdog(
+def test_drop_ins_and_the_watchdog_outlast_changes_and_an_upgrade(
     hosts: tuple[Machine, Machine], number: int
 ) -> None:
     host = hosts[number]
@@ -187,6 +202,7 @@ def test_a_successor_has_the_drop_ins_and_the_watchdog(
     )
     host.shell("systemctl daemon-reload; weft launch --detach --dns-ttl 5")
     host.shell("weft set --dns-ttl 6; weft set --unset dns-ttl --mtu 1300")
+    host.shell(REINSTALL)
     assert set(host.run("weft", "set").split()) == {"--nickname=own", "--no-dns", "--mtu=1300"}
     assert "Encryption: enabled" in host.run("weft", "status")
     pid = main_pid(host)
@@ -199,31 +215,119 @@ def test_a_successor_has_the_drop_ins_and_the_watchdog(
     assert main_pid(host) == pid
     host.shell(f"kill -STOP {pid}")
     until_sync(lambda: main_pid(host) not in (pid, "0"), "systemd replaces the process")
+    log = host.shell("journalctl --sync; journalctl --unit=weft")
+    assert "most recent call first" in log
+    assert "code=killed, status=14/ALRM" in log
 
 
 @pytest.mark.daily
-def test_a_unit_without_a_handover_is_restarted(hosts: tuple[Machine, Machine]) -> None:
+def test_a_unit_without_our_reload_is_changed_and_upgraded(hosts: tuple[Machine, Machine]) -> None:
     host, _ = hosts
     use_earlier_unit(host)
-    host.shell("weft launch --detach; weft set --mtu 1300")
+    host.run("weft", "launch", "--detach")
+    pid = main_pid(host)
+    host.run("weft", "set", "--mtu=1300")
     assert host.run("cat", "/sys/class/net/weave/mtu") == "1300\n"
     assert host.ask("weft", "set", "--host=198.51.100.7").returncode == 1
+    before = children(host)
+    host.shell(REINSTALL)
     assert host.run("weft", "set") == "--mtu=1300\n"
-    assert host.is_active("weft")
+    assert (main_pid(host), children(host) & before) == (pid, set())
+
+
+def test_an_upgrade_keeps_the_main_process_and_needs_no_tmp(hosts: tuple[Machine, Machine]) -> None:
+    one, _ = hosts
+    address = connect(hosts)
+    pid = main_pid(one)
+    one.shell("rm -rf /tmp/* /var/tmp/*")
+    with no_ping_lost(one, "c1", address):
+        for command in (REINSTALL, "weft set --dns-ttl=7"):
+            before = children(one)
+            one.shell(command)
+            assert (main_pid(one), children(one) & before) == (pid, set())
+    assert one.run("cat", ENV_FILE) == 'WEFT_ARGS="--dns-ttl=7"\n'
+    assert "(deleted)" not in one.run("readlink", f"/proc/{pid}/exe")
 
 
 @pytest.mark.daily
-def test_of_two_units_only_the_one_concerned_restarts(hosts: tuple[Machine, Machine]) -> None:
+@pytest.mark.parametrize("module", ["weftnet/cli/launch/serving", "weftnet/control/daemon"])
+def test_a_broken_release_leaves_the_node_running(
+    hosts: tuple[Machine, Machine], module: str
+) -> None:
+    one, _ = hosts
+    address = connect(hosts)
+    pids = main_pid(one), children(one)
+    one.shell(f"""
+        cd /srv; rm -rf files; dpkg-deb --raw-extract weftnet.deb files
+        cd files/usr/lib/weftnet/lib/python3.??/site-packages
+        echo 'raise ImportError("a broken release")' >{module}.py
+        rm -f {Path(module).parent}/__pycache__/{Path(module).name}.*
+        dpkg-deb -Znone --build /srv/files /srv/broken.deb
+    """)
+    with no_ping_lost(one, "c1", address):
+        try:
+            failed = one.ask("dpkg", "--install", "/srv/broken.deb")
+            assert (failed.returncode, "has not started" in failed.stderr) == (1, True)
+            assert (main_pid(one), children(one)) == pids
+            assert "established" in one.run("weft", "status", "connections")
+        finally:
+            one.shell(REINSTALL)
+    assert (main_pid(one), children(one) & pids[1]) == (pids[0], set())
+
+
+@pytest.mark.daily
+@pytest.mark.parametrize(
+    "prepare",
+    [
+        f"chown nobody: {ENV_FILE}",
+        f"chown nobody: {ENV_FILE} /etc/weft",
+        f"mv {ENV_FILE} /srv/weft.env; ln -s /srv/weft.env {ENV_FILE}",
+    ],
+    ids=["foreign file", "foreign directory", "symlink"],
+)
+def test_a_file_that_the_node_cannot_write_is_changed(
+    hosts: tuple[Machine, Machine], prepare: str
+) -> None:
     host, _ = hosts
-    host.shell("systemctl enable weft-control weft-router; weft launch --detach")
-    router = main_pid(host, "weft-router")
-    assert outcome(host, "set", "--dns-ttl=7")["Node"] == "restarted"
-    assert host.ask("weft", "set", "--http-addr=0.0.0.0:6784").returncode == 1
-    assert (host.run("weft", "set"), main_pid(host, "weft-router")) == ("--dns-ttl=7\n", router)
-    host.shell(f"echo WEAVE_MTU=1300 >>{ENV_FILE}")
-    assert outcome(host, "launch", "--detach")["Added"] == ["WEAVE_MTU=1300"]
-    assert host.run("cat", "/sys/class/net/weave/mtu") == "1300\n"
-    assert not outcome(host, "launch", "--detach")["Changed"]
+    host.shell(f"umask 077; echo WEFT_ARGS=--no-dns >{ENV_FILE}; {prepare}")
+    describe = f"stat -c '%F %U %a' {ENV_FILE}; stat -Lc '%U %a' {ENV_FILE}; ls -A /etc/weft"
+    before = host.shell(describe)
+    host.shell("systemctl start weft; weft set --dns-ttl=7")
+    assert host.run("cat", ENV_FILE) == 'WEFT_ARGS="--no-dns --dns-ttl=7"\n'
+    assert host.shell(describe) == before
+    assert "settings-not-applied" not in host.run("weft", "status")
+    host.run("systemctl", "restart", "weft")
+    assert host.run("weft", "set").split() == ["--no-dns", "--dns-ttl=7"]
+    host.run("chown", "root:", "/etc/weft")
+
+
+@pytest.mark.daily
+@pytest.mark.parametrize(
+    ("command", "kill"),
+    [
+        ("weft set --dns-ttl=7", "change"),
+        (
+            f"echo WEFT_ARGS=--dns-ttl=7 >{ENV_FILE}; systemctl reload weft",
+            "--kill-who=control weft",
+        ),
+    ],
+    ids=["set", "reload"],
+)
+def test_a_change_outlives_its_command(
+    hosts: tuple[Machine, Machine], command: str, kill: str
+) -> None:
+    host, _ = hosts
+    host.run("weft", "launch", "--detach")
+    pid, before = main_pid(host), children(host)
+    with held_change(host, command):
+        host.shell(f"systemctl kill --signal=KILL {kill}")
+        until_sync(lambda: not host.is_active("change"), "the end of the command")
+    until_sync(lambda: "--dns-ttl=7" in host.run("cat", ENV_FILE), "the stored option")
+    assert not outcome(host, "set", "--dns-ttl=7")["Added"]
+    after = children(host)
+    assert (main_pid(host), len(after), after & before) == (pid, 2, set())
+    assert host.run("weft", "set") == "--dns-ttl=7\n"
+    assert host.run("systemctl", "show", "-P", "SubState", "weft") == "running\n"
 
 
 @pytest.mark.parametrize("source", ["file", pytest.param("variable", marks=pytest.mark.daily)])
@@ -238,89 +342,62 @@ def test_only_a_new_password_restarts_the_node(hosts: tuple[Machine, Machine], s
     for password, node in (("the first one", "started"), ("the second one", "restarted")):
         give(password)
         assert outcome(host, "launch", "--detach")["Node"] == node
-        pid = main_pid(host)
+        pids = children(host)
         assert not outcome(host, "launch", "--detach")["Changed"]
     give("")
     assert host.ask("weft", "launch", "--detach").returncode == 1
     assert host.ask("systemctl", "reload", "weft").returncode == 1
-    assert main_pid(host) == pid
+    assert children(host) == pids
 
 
 @pytest.mark.daily
 def test_a_change_waits_for_a_reload_and_keeps_an_edit(hosts: tuple[Machine, Machine]) -> None:
     _, host = hosts
-    connect(hosts)
+    host.run("weft", "launch", "--detach")
     host.write(ENV_FILE, "export WEFT_ARGS=--no-dns\n")
-    host.start("systemctl reload weft")
-    until_sync(host.path("/run/weave/replace.lock").exists, "the reload")
-    host.start("weft set --dns-ttl=7 && touch /run/changed")
-    until_sync(host.path("/etc/weft/.weft.env.staged").exists, "the second handover", timeout_s=120)
-    assert "dns-ttl" not in host.run("cat", ENV_FILE), "a power cut would leave it untried"
-    host.shell(f"echo '# edited' >>{ENV_FILE}")
+    with held_change(host, "systemctl reload weft"):
+        host.start("weft set --dns-ttl=6 && touch /run/changed")
+        until_sync(host.path("/run/weave/change.lock").exists, "the second command")
     until_sync(host.path("/run/changed").exists, "the end of weft set")
     host.path("/run/changed").unlink()
+    with held_change(host, "weft set --dns-ttl=7"):
+        assert "dns-ttl=6" in host.run("cat", ENV_FILE), "a power cut would leave 7 untried"
+        host.shell(f"echo '# edited' >>{ENV_FILE}")
+    until_sync(lambda: not host.is_active("change"), "the end of weft set")
     assert host.run("cat", ENV_FILE) == 'WEFT_ARGS="--no-dns --dns-ttl=7"\n# edited\n'
     assert host.run("weft", "set").split() == ["--no-dns", "--dns-ttl=7"]
 
 
 @pytest.mark.daily
-@pytest.mark.parametrize("moment", ["early", "handover"])
 @pytest.mark.parametrize("stop", ["weft stop", "systemctl stop weft"])
-def test_a_stop_during_a_change_holds(
-    hosts: tuple[Machine, Machine], stop: str, moment: str
-) -> None:
+def test_a_stop_during_a_change_holds(hosts: tuple[Machine, Machine], stop: str) -> None:
     _, host = hosts
     connect(hosts)
-    (control,) = find_pids(str(host.path("/proc/1/ns/net")), "control")
-    host.start("weft set --dns-ttl=7; touch /run/changed")
-    until_sync(host.path("/etc/weft/.weft.env.staged").exists, "the reload")
-    if moment == "handover":
-        until_sync(lambda: not Path(f"/proc/{control}").exists(), "the handover")
-    host.shell(stop)
-    until_sync(host.path("/run/changed").exists, "the end of weft set")
-    host.path("/run/changed").unlink()
+    with held_change(host, "weft set --dns-ttl=7"):
+        host.shell(stop)
+    until_sync(lambda: not host.is_active("change"), "the end of weft set")
     state = ("systemctl", "show", "-P", "SubState", "weft")
     until_sync(lambda: host.run(*state) in ("dead\n", "failed\n"), "the end of the unit")
-    # only a reload that has not yet begun to handle signals counts as failed
-    assert host.run(*state) == "dead\n" or moment == "early"
-    assert not find_pids(str(host.path("/proc/1/ns/net")), "launch")
+    assert host.run(*state) == "dead\n"
+    assert not find_pids(str(host.path("/proc/1/ns/net")), "router")
+    assert host.run("weft", "set") == ""
 
 
 @pytest.mark.daily
-@pytest.mark.parametrize("hands_over", [True, False])
-def test_a_change_cancels_no_queued_stop(hosts: tuple[Machine, Machine], hands_over: bool) -> None:
+def test_a_change_cancels_no_queued_stop(hosts: tuple[Machine, Machine]) -> None:
     host, _ = hosts
-    if not hands_over:
-        use_earlier_unit(host)
     host.run("weft", "launch", "--detach")
     # as Docker's stop does, this one keeps that of weft.service waiting
     slow = ("--unit=slow", "--property=After=weft.service", "--property=KillSignal=SIGCONT")
     host.run("systemd-run", *slow, "sleep", "infinity")
     try:
         host.shell("systemctl stop --no-block slow; systemctl stop --no-block weft")
-        refused = host.ask("weft", "set", "--dns-ttl=7")
+        host.run("weft", "set", "--dns-ttl=7")
+        host.ask("weft", "reload")
     finally:
         host.run("systemctl", "kill", "slow")
-    assert (refused.returncode, "has been stopped" in refused.stderr) == (1, True), refused.stderr
     until_sync(lambda: not host.is_active("weft"), "the stop")
-    assert host.run("weft", "set") == ""
-
-
-@pytest.mark.daily
-def test_a_stop_during_a_restart_holds(hosts: tuple[Machine, Machine]) -> None:
-    host, _ = hosts
-    use_earlier_unit(host)
-    host.run("weft", "launch", "--detach")
-    slow_once = "test -e /run/starting || { touch /run/starting; sleep 60; }"
-    host.write(DROP_IN, f"[Service]\nExecStartPre=+/bin/sh -c '{slow_once}'\n")
-    host.run("systemctl", "daemon-reload")
-    host.start("weft set --dns-ttl=7; touch /run/changed")
-    until_sync(host.path("/run/starting").exists, "the restart")
-    host.run("systemctl", "stop", "weft")
-    until_sync(host.path("/run/changed").exists, "the end of weft set")
-    host.run("rm", "/run/starting", "/run/changed")
-    assert not host.is_active("weft")
-    assert host.run("weft", "set") == ""
+    assert host.run("weft", "set") == "--dns-ttl=7\n"
 
 
 @pytest.mark.daily
@@ -338,9 +415,9 @@ def test_a_reload_rereads_the_peers_file(hosts: tuple[Machine, Machine]) -> None
     peer = '[[peer]]\nname = "ce:00:00:00:00:0{0}"\nnickname = "h{0}"\naddress = "192.0.2.{0}"\n'
     host.write("/etc/weft/peers.toml", peer.format(1))
     host.run("weft", "launch", "--detach", "--no-password", "--static", "/etc/weft/peers.toml")
-    pid = main_pid(host)
+    pids = children(host)
     host.write("/etc/weft/peers.toml", peer.format(1) + peer.format(2))
     host.run("systemctl", "reload", "weft")
     until_sync(lambda: "192.0.2.2" in host.run("weft", "status", "targets"), "the new peer")
-    assert main_pid(host) == pid
+    assert children(host) == pids
     assert outcome(host, "set", "--mtu=1300")["Node"] == "restarted"

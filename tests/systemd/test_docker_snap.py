@@ -1,4 +1,4 @@
-"""Tests of the node's hardened units next to a dockerd that runs like Ubuntu's snap.
+"""Tests of the node's hardened unit next to a dockerd that runs like Ubuntu's snap.
 
 The tests do not use snapd.
 """
@@ -39,8 +39,7 @@ def until_printed(host: Machine, command: str, text: str) -> None:
     until_sync(lambda: text in host.ask("sh", "-c", command).stdout, command, timeout_s=120)
 
 
-@pytest.mark.parametrize("units", ["weft", "weft-control weft-router"])
-def test_names_outlast_restarts_and_a_reboot(tmp_path: Path, units: str) -> None:
+def test_names_outlast_restarts_and_a_reboot(tmp_path: Path) -> None:
     name, address = next(iter(ADDRESSES.items()))
     with Switch() as switch, ExitStack() as held:
         host = held.push(Machine(name, address, roots.with_docker(), tmp_path, switch))
@@ -49,7 +48,7 @@ def test_names_outlast_restarts_and_a_reboot(tmp_path: Path, units: str) -> None
         # Debian's Docker stays installed, and its idle units must not count
         host.shell(f"""
             systemctl disable --now docker.socket docker containerd
-            systemctl enable --now {units}
+            systemctl enable --now weft
             systemctl enable --now {DOCKERD}
         """)
         until_printed(host, "docker network ls", "weave")
@@ -57,7 +56,7 @@ def test_names_outlast_restarts_and_a_reboot(tmp_path: Path, units: str) -> None
         host.shell(f"{run} --name=web -h web busybox httpd -f -h /etc")
         fetch = "docker exec web timeout 3 wget -qO- web.weave.local/hostname"
         until_printed(host, fetch, "web")
-        for restarted in (units, DOCKERD):
+        for restarted in ("weft", DOCKERD):
             host.shell(f"systemctl restart {restarted}")
             until_printed(host, fetch, "web")
         host.reboot()

@@ -131,6 +131,20 @@ def test_start(hosts: Hosts) -> None:
 
 
 @pytest.mark.daily
+def test_an_option_is_changed_until_the_container_stops(hosts: Hosts) -> None:
+    host = hosts[0]
+    started = inspect(host, "weft", ".State.StartedAt")
+    assert "lasts only until it stops" in weft(host, "set --dns-ttl=7 2>&1")
+    assert "--dns-ttl=7" in weft(host, "set").split()
+    assert inspect(host, "weft", ".State.StartedAt") == started
+    check_application(hosts)
+    assert host.shell("grep -rsl dns-ttl /etc/weft /var/lib/weave/*.env || true") == ""
+    host.run("docker", "restart", "weft")
+    until_printed(host, "docker exec weft weft status", "Router: ready")
+    assert "--dns-ttl=7" not in weft(host, "set").split()
+
+
+@pytest.mark.daily
 def test_the_container_is_replaced(hosts: Hosts) -> None:
     host = hosts[1]
     before = peer_name(weft(host, "report")), inspect(host, "far", ".State.StartedAt")

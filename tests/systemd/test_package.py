@@ -24,7 +24,6 @@ from tests.systemd.streams import check_cached
 from tests.tree import ROOT, tracked
 from tests.waiting import until_sync
 from weftnet.base.version import VERSION, described
-from weftnet.cli.launch.stored import correct_service
 from weftnet.lab.host import find_pids
 from weftnet.options.env_file import EnvFile
 
@@ -113,12 +112,11 @@ def test_the_package_and_its_node_raise_the_neighbour_limits(
     check_neighbour_limits(host, "/var/lib/dpkg/info/weftnet.postinst configure")
     # A unit has a /proc of its own, which lacks the stand-ins.
     stand_ins = "[Service]\nBindPaths=/proc/sys/net/ipv4/neigh /proc/sys/net/ipv6/neigh\n"
-    for unit in ("weft", "weft-control"):
-        host.write(override := f"/run/systemd/system/{unit}.service.d/neigh.conf", stand_ins)
-        try:
-            check_neighbour_limits(host, f"systemctl daemon-reload; systemctl start {unit}")
-        finally:
-            host.shell(f"systemctl stop {unit}; rm {override}; systemctl daemon-reload")
+    host.write(override := "/run/systemd/system/weft.service.d/neigh.conf", stand_ins)
+    try:
+        check_neighbour_limits(host, "systemctl daemon-reload; systemctl start weft")
+    finally:
+        host.shell(f"systemctl stop weft; rm {override}; systemctl daemon-reload")
 
 
 def test_installing_starts_nothing(hosts: tuple[Machine, Machine]) -> None:
@@ -158,17 +156,15 @@ def resolves(host: Machine, name: str, address: str) -> bool:
     return done.stdout.split() == [address] and not done.stderr
 
 
-@pytest.mark.parametrize("units", ["weft", "weft-control weft-router"])
-def test_dns_is_served(hosts: tuple[Machine, Machine], units: str) -> None:
+def test_dns_is_served(hosts: tuple[Machine, Machine]) -> None:
     host, _ = hosts
-    host.shell(f"systemctl start {units}")
+    host.run("systemctl", "start", "weft")
     assert "expose --outbound-only" in host.ask("weft", "dns-lookup", "gate.weave.local").stderr
     address = host.run("weft", "expose", "-h", "gate").strip()
     until_sync(lambda: resolves(host, "gate.weave.local", address), "a DNS response")
     assert "cannot listen" not in host.run("weft", "status")
-    for unit in units.split():
-        assert host.run("systemctl", "show", "-P", "LimitNOFILESoft", unit) == "65536\n"
-        assert host.run("systemctl", "show", "-P", "CPUWeight", unit) == "1000\n"
+    assert host.run("systemctl", "show", "-P", "LimitNOFILESoft", "weft") == "65536\n"
+    assert host.run("systemctl", "show", "-P", "CPUWeight", "weft") == "1000\n"
     ends(host)
 
 
@@ -264,35 +260,31 @@ def test_env_files_are_read_as_systemd_reads_them(hosts: tuple[Machine, Machine]
     unit = ("systemd-run", "--quiet", "--pipe", "--property=EnvironmentFile=/run/sample.env")
 
     def passed(content: bytes) -> list[str]:
-        """Return the value of WEFT_ARGS, and then its words."""
+        """Return the words of WEFT_ARGS, as the unit of 0.6.0 passes them."""
         path.write_bytes(content)
-        output = host.shell(
-            f"{' '.join(unit)} printf '%s\\0' '${{WEFT_ARGS}}' '$WEFT_ARGS' | base64"
-        )
+        output = host.shell(f"{' '.join(unit)} printf '%s\\0' '$WEFT_ARGS' | base64")
         return base64.b64decode(output).decode().split("\0")[:-1]
 
     for content in (*PLAIN, *TYPED):
-        value, *words = passed(content)
-        assert (words == WORDS) == (content in PLAIN), content
-        assert correct_service(["launch", *words], path, {"WEFT_ARGS": value})[1:] == WORDS, content
-    assert passed(EnvFile(b"", "").with_arguments(AWKWARD))[1:] == AWKWARD
+        assert (passed(content) == WORDS) == (content in PLAIN), content
+        assert EnvFile(content, "").arguments == WORDS, content
+    assert passed(EnvFile(b"", "").with_arguments(AWKWARD)) == AWKWARD
 
 
-@pytest.mark.parametrize("units", ["weft", "weft-control weft-router"])
-def test_settings_are_not_lost(hosts: tuple[Machine, Machine], units: str) -> None:
+def test_settings_are_not_lost(hosts: tuple[Machine, Machine]) -> None:
     _, host = hosts
-    first, file = units.split(maxsplit=1)[0], host.path("/etc/weft/weft.env")
-    host.shell(f"umask 077; echo password >/etc/weft/password; systemctl enable {units}")
+    file = host.path("/etc/weft/weft.env")
+    host.shell("umask 077; echo password >/etc/weft/password; systemctl enable weft")
     typed = (
         b'\xef\xbb\xbfexport WEFT_ARGS="--password-file /etc/weft/password --nickname kept"\r\n'
         b"WEAVE_MTU=1300  # of the VPN\r\n"
     )
     file.write_bytes(typed)
     assert "can be guessed" in host.shell("weft launch --detach 2>&1")
-    assert all(map(host.is_active, units.split()))
+    assert host.is_active("weft")
     assert "Encryption: enabled" in host.run("weft", "status")
     assert host.run("cat", "/sys/class/net/weave/mtu") == "1300\n"
-    host.shell(f"systemctl stop {units}")
+    host.run("systemctl", "stop", "weft")
 
     refused = host.ask("weft", "launch", "--detach", "--no-dns")
     assert (refused.returncode, "this launch leaves out" in refused.stderr) == (1, True)
@@ -301,16 +293,16 @@ def test_settings_are_not_lost(hosts: tuple[Machine, Machine], units: str) -> No
     assert "removed: --nickname=kept" in refused.stderr
     assert "has had a password" in refused.stderr.splitlines()[-1]
     assert file.read_bytes() == typed
-    host.run("systemctl", "is-enabled", first)
+    host.run("systemctl", "is-enabled", "weft")
 
     for content, cause in (
         (b"", "has had a password"),
         (typed.decode().encode("utf-16"), "save it as UTF-8"),
     ):
         file.write_bytes(content)
-        assert host.ask("systemctl", "start", first).returncode != 0
-        assert host.run("systemctl", "show", "-P", "SubState", first) == "failed\n", "no restart"
-        assert cause in host.shell(f"journalctl --sync; journalctl --unit={first} --lines=6")
+        assert host.ask("systemctl", "start", "weft").returncode != 0
+        assert host.run("systemctl", "show", "-P", "SubState", "weft") == "failed\n", "no restart"
+        assert cause in host.shell("journalctl --sync; journalctl --unit=weft --lines=6")
 
     file.write_bytes(typed)
     host.run("weft", "launch", "--detach", "--no-password")
@@ -338,47 +330,26 @@ def test_a_host_without_an_address_waits_for_it(hosts: tuple[Machine, Machine]) 
         ends(host)
 
 
-def test_two_units(hosts: tuple[Machine, Machine]) -> None:
+def test_the_flow_cache_works_in_the_units_sandbox(hosts: tuple[Machine, Machine]) -> None:
     other, host = hosts
-    host.write("/etc/weft/weft.env", "WEFT_NO_PASSWORD=1\n")
-    host.shell("systemctl enable --now weft-control weft-router; rm /etc/weft/weft.env")
-    until_sync(lambda: host.ask("weft", "status").returncode == 0, "the node of two units")
+    host.run("weft", "launch", "--detach", "--no-password")
     address = attach(host, "c1").partition("/")[0]
     other.run("weft", "launch", "--detach", "--no-password", host.address)
     attach(other, "c1")
     check_cached((other, "/run/netns/c1"), (host, "/run/netns/c1"), address)
-    stopped = host.ask("weft", "stop")
-    assert stopped.returncode == 1
-    assert "systemctl stop weft-control weft-router" in stopped.stderr
     ends(host)
-    assert not host.is_active("weft-router")
-    assert host.ask("systemctl", "is-enabled", "weft-control").returncode != 0
+    assert not host.is_active("weft")
+    assert host.ask("systemctl", "is-enabled", "weft").returncode != 0
 
 
-def main_pid(host: Machine, unit: str = "weft") -> str:
-    return host.run("systemctl", "show", "-P", "MainPID", unit).strip()
+def main_pid(host: Machine) -> str:
+    return host.run("systemctl", "show", "-P", "MainPID", "weft").strip()
 
 
-@pytest.mark.daily
-def test_the_watchdog_replaces_each_of_the_two_units(hosts: tuple[Machine, Machine]) -> None:
-    host, _ = hosts
-    units = ("weft-control", "weft-router")
-    overrides = [f"/run/systemd/system/{unit}.service.d/quick.conf" for unit in units]
-    for override in overrides:
-        host.write(override, "[Service]\nWatchdogSec=3\n")
-    try:
-        host.shell(f"systemctl daemon-reload; systemctl start {' '.join(units)}")
-        for unit, other in (units, reversed(units)):
-            hung, stays = main_pid(host, unit), main_pid(host, other)
-            host.shell(f"kill -STOP {hung}")
-            until_sync(lambda u=unit, p=hung: main_pid(host, u) not in (p, "0"), "a new process")
-            until_sync(lambda: host.ask("weft", "status").returncode == 0, "the node is ready")
-            assert main_pid(host, other) == stays
-            log = host.run("journalctl", "-u", unit)
-            assert "most recent call first" in log
-            assert "code=killed, status=14/ALRM" in log
-    finally:
-        host.shell(f"rm {' '.join(overrides)}; systemctl daemon-reload")
+def children(host: Machine) -> set[str]:
+    """Return the PIDs of the unit's processes besides the supervisor."""
+    found = host.run("cat", "/sys/fs/cgroup/system.slice/weft.service/cgroup.procs")
+    return set(found.split()) - {main_pid(host)}
 
 
 @pytest.mark.daily
@@ -403,7 +374,7 @@ def test_a_node_outlives_its_files(hosts: tuple[Machine, Machine]) -> None:
     """The files vanish only for the node, as if the next release had another Python."""
     host, other = hosts
     host.run("weft", "launch", "--detach")
-    supervisor = main_pid(host, "weft")
+    supervisor = main_pid(host)
     host.run("nsenter", "-m", "-t", supervisor, "mount", "-t", "tmpfs", "none", "/usr/lib/weftnet")
     other.shell(host.run("weft", "invite"))
     host.shell("rm /var/lib/weave/weft-root-*.key")  # a reset would leave it to later tests
@@ -426,7 +397,7 @@ def test_an_upgrade_whose_node_does_not_start_fails(hosts: tuple[Machine, Machin
     postinst = ("/var/lib/dpkg/info/weftnet.postinst", "configure", "0.5.0")
     host.run(*postinst)
     host.run("weft", "launch", "--detach")
-    pid = main_pid(host, "weft")
+    pid = main_pid(host)
     host.shell("echo 'WEFT_ARGS: --resume' >/etc/weft/weft.env")
     try:
         upgrade = host.ask(*postinst)
@@ -434,14 +405,13 @@ def test_an_upgrade_whose_node_does_not_start_fails(hosts: tuple[Machine, Machin
         host.shell("rm /etc/weft/weft.env; systemctl reset-failed")
     assert upgrade.returncode == 1
     assert "the node has not started" in upgrade.stderr
-    assert main_pid(host, "weft") == pid
+    assert main_pid(host) == pid
 
 
-@pytest.mark.parametrize("units", ["weft", "weft-control weft-router"])
-def test_a_busy_router_opens_its_tap_queues(hosts: tuple[Machine, Machine], units: str) -> None:
+def test_a_busy_router_opens_its_tap_queues(hosts: tuple[Machine, Machine]) -> None:
     other, host = hosts
     host.write("/etc/weft/weft.env", "WEFT_WORKERS=8\nWEFT_NO_PASSWORD=1\n")
-    host.shell(f"systemctl start {units}; rm /etc/weft/weft.env")
+    host.shell("systemctl start weft; rm /etc/weft/weft.env")
     attach(host, "c1")
     other.run("weft", "launch", "--detach", "--no-password", "--no-fastdp", host.address)
     address = attach(other, "c1").partition("/")[0]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -17,13 +17,15 @@ from tests import releases
 from tests.systemd import roots
 from tests.systemd.machine import NEEDS_MACHINES, Machine, Switch
 from tests.systemd.streams import no_ping_lost
-from tests.systemd.test_package import attach, check_neighbour_limits, traces
+from tests.systemd.test_package import attach, check_neighbour_limits, children, main_pid, traces
 from tests.waiting import until_sync
 from weftnet.base.version import described
 
 pytestmark = [*NEEDS_MACHINES, pytest.mark.xdist_group("bundle")]
 
 PROGRAMS = "nftables python3 rpm socat"
+PASSWORD_FILE = "--password-file=/etc/weft/password"
+UNITS = "/etc/systemd/system"
 
 
 @contextmanager
@@ -50,19 +52,24 @@ def add_pod(host: Machine, name: str) -> str:
     return json.loads(result)["ips"][0]["address"].partition("/")[0]
 
 
+def write_password(host: Machine) -> None:
+    host.shell(f"umask 077; mkdir -p /etc/weft; echo {'long' * 9} >/etc/weft/password")
+
+
 def check_upgrade(
-    hosts: tuple[Machine, Machine], install: str, *steps: tuple[str, str], is_open: bool = False
+    hosts: tuple[Machine, Machine],
+    install: str,
+    *steps: tuple[str, str],
+    options: Sequence[str] = (PASSWORD_FILE,),
 ) -> None:
     """Upgrade host by host, while their containers ping, and echo lines over one TCP connection.
 
     Each step is a command that installs a release, and the version that this release prints.
     """
     one, two = hosts
-    options = [] if is_open else ["--password-file=/etc/weft/password"]
     for host in hosts:
-        host.shell(
-            f"{install}; umask 077; mkdir -p /etc/weft; echo {'long' * 9} >/etc/weft/password"
-        )
+        host.shell(install)
+        write_password(host)
         host.run("weft", "launch", "--detach", *options, one.address)
     attach(one, "client")
     two.run("weft", "setup-cni", "--wait", "30")
@@ -78,14 +85,16 @@ def check_upgrade(
     def echoed() -> list[int]:
         return [int(line) for line in one.shell("cat /run/echoed || true").split()]
 
-    main_pid = ("systemctl", "show", "-P", "MainPID", "weft")
+    is_open = not options
     until_sync(echoed, "the stream")
     for number, (command, version) in enumerate(steps):
         for host in hosts:
-            before = host.run(*main_pid)
+            pid, before = main_pid(host), children(host)
+            executes = "weft 0.6.0\n" not in (host.run("weft", "version"), f"weft {version}\n")
             with no_ping_lost(one, "client", server):
                 host.shell(command)
-            assert host.run(*main_pid) not in (before, "0\n")
+            after = children(host)
+            assert (main_pid(host) == pid, len(after), after & before) == (executes, 2, set())
             assert host.run("weft", "version") == f"weft {version}\n"
             assert f"Version: {version.partition('+')[0]} " in host.run("weft", "status")
             count = len(echoed())
@@ -120,7 +129,8 @@ def test_the_deb_replaces_that_of_0_6_0_and_is_rolled_back(tmp_path: Path, is_op
     old, new = releases.packaged(releases.PREVIOUS), roots.package()
     with two_hosts(tmp_path, old, new) as hosts:
         install, upgrade = (f"dpkg --install /srv/{each.name}" for each in (old, new))
-        check_upgrade(hosts, install, (upgrade, described()), (install, "0.6.0"), is_open=is_open)
+        steps = (upgrade, described()), (install, "0.6.0")
+        check_upgrade(hosts, install, *steps, options=() if is_open else (PASSWORD_FILE,))
         one, two = hosts
         two.shell(upgrade)
         assert len(two.shell("ls -d /usr/lib/weftnet/lib*/python3*").split()) == 1
@@ -128,6 +138,94 @@ def test_the_deb_replaces_that_of_0_6_0_and_is_rolled_back(tmp_path: Path, is_op
         two.reboot()
         address = attach(two, "rebooted")
         one.run("ip", "netns", "exec", "client", "ping", "-c", "1", "-w", "60", address)
+
+
+@pytest.mark.daily
+def test_a_drop_in_and_a_copy_of_the_unit_of_0_6_0_keep_working(tmp_path: Path) -> None:
+    """The last rollback is that of a node which systemd itself has started."""
+    old, new = releases.packaged(releases.PREVIOUS), roots.package()
+    with two_hosts(tmp_path, old, new) as hosts:
+        install, upgrade = (f"dpkg --install /srv/{each.name}" for each in (old, new))
+        one, two = hosts
+        one.write(
+            f"{UNITS}/weft.service.d/own.conf",
+            "[Service]\nLoadCredential=weave-password:/etc/weft/password\n"
+            "ExecStart=\nExecStart=/usr/bin/weft launch --nickname own $WEFT_ARGS --no-dns\n",
+        )
+        two.shell(install)
+        unit = two.run("cat", "/usr/lib/systemd/system/weft.service")
+        two.write(f"{UNITS}/weft.service", unit.replace("#LoadCredential", "LoadCredential"))
+        steps = [(each, described()) for each in (upgrade, "weft set --dns-ttl=7", upgrade)]
+        check_upgrade(hosts, install, *steps, (install, "0.6.0"), options=["--dns-ttl=5"])
+        for host, own in ((one, {"--nickname=own", "--no-dns"}), (two, set())):
+            for command in ("true", f"{upgrade}; systemctl restart weft", install):
+                host.shell(command)
+                assert set(host.run("weft", "set").split()) == {"--dns-ttl=7", one.address, *own}
+                assert "Encryption: enabled" in host.run("weft", "status")
+
+
+def check_one_unit(host: Machine) -> None:
+    """Check that weft.service alone runs the node, and is enabled."""
+    assert host.is_active("weft")
+    assert host.shell(f"find {UNITS} -name '*weft*' -type l -printf %f") == "weft.service"
+    assert host.run("systemctl", "list-units", "--all", "--no-legend", "weft-*") == ""
+
+
+def test_the_two_units_of_0_6_0_become_one(tmp_path: Path) -> None:
+    """The first host has drop-ins, and runs. The second has an edited copy, and is stopped."""
+    old, new = releases.packaged(releases.PREVIOUS), roots.package()
+    with two_hosts(tmp_path, old, new) as hosts:
+        one, two = hosts
+        for host in hosts:
+            host.run("dpkg", "--install", f"/srv/{old.name}")
+            write_password(host)
+        one.write(
+            f"{UNITS}/weft-control.service.d/own.conf",
+            "[Service]\nLoadCredential=weave-password:/etc/weft/password\nReadWritePaths=/srv\n"
+            "ExecStart=\nExecStart=/usr/bin/weft control \\\n  --nickname own $WEFT_ARGS\n",
+        )
+        one.write(
+            f"{UNITS}/weft-router.service.d/own.conf",
+            "[Service]\nEnvironment=WEFT_WORKERS=3\nCapabilityBoundingSet=~CAP_SYS_ADMIN\n",
+        )
+        unit = two.run("cat", "/usr/lib/systemd/system/weft-control.service")
+        two.write(f"{UNITS}/weft-control.service", unit.replace("#LoadCred", "LoadCred"))
+        two.write("/etc/weft/weft.env", f"WEFT_ARGS={one.address}\n")
+        one.shell("systemctl enable --now weft-control weft-router")
+        two.shell("systemctl enable weft-control weft-router")
+        address = attach(one, "c1")
+
+        said = one.shell(f"dpkg --install /srv/{new.name} 2>&1")
+        assert f"{UNITS}/weft-router.service.d/own.conf" in said
+        check_one_unit(one)
+        assert set(one.run("weft", "set").split()) == {"--nickname=own", "--workers=3"}
+        assert "/srv" in one.run("systemctl", "show", "-P", "ReadWritePaths", "weft")
+        two.run("dpkg", "--install", f"/srv/{new.name}")
+        assert not two.is_active("weft")
+        two.reboot()
+        check_one_unit(two)
+        attach(two, "c2")
+        two.run("ip", "netns", "exec", "c2", "ping", "-c", "1", "-w", "60", address)
+        assert "established encrypted" in two.run("weft", "status", "connections")
+
+
+@pytest.mark.daily
+def test_two_units_that_an_upgrade_may_not_restart_become_one(tmp_path: Path) -> None:
+    old, new = releases.packaged(releases.PREVIOUS), roots.package()
+    with two_hosts(tmp_path, old, new) as (one, two):
+        for host in (one, two):
+            host.shell(f"""
+                dpkg --install /srv/{old.name}; systemctl enable --now weft-control weft-router
+                printf '#!/bin/sh\\nexit 101\\n' | install /dev/stdin /usr/sbin/policy-rc.d
+                dpkg --install /srv/{new.name}
+            """)
+            assert host.is_active("weft-router")
+        one.reboot()
+        assert json.loads(two.run("weft", "launch", "--detach", "--json"))["Node"] == "restarted"
+        for host in (one, two):
+            check_one_unit(host)
+            host.run("weft", "reset", "--yes")
+            assert traces(host) == ""
 
 
 @pytest.mark.daily

@@ -59,7 +59,7 @@ class OptionError(ConfigError):
 class StartRefusedError(ConfigError):
     """A refusal to start, because the node would lose a setting or could not work.
 
-    The exit code is EX_CONFIG, after which the systemd units do not restart the node.
+    The exit code is EX_CONFIG, after which the systemd unit does not restart the node.
     """
 
     exit_code = 78

@@ -116,7 +116,7 @@ def _read_state(node: Removal) -> tuple[set[str], bool]:
 
 def _unit_installations() -> set[str | None]:
     """Return the installations from which systemd would start the node."""
-    argv = ["systemctl", "show", "--property=ExecStart", service.UNIT, *service.SPLIT_UNITS]
+    argv = ["systemctl", "show", "--property=ExecStart", service.UNIT]
     try:
         shown = subprocess.run(argv, capture_output=True, check=False).stdout
     except OSError:  # a host without systemd

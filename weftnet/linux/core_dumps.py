@@ -16,7 +16,7 @@ def disable() -> None:
     ``core_pattern`` is a pipe, and it is also too small for a core file. Child processes inherit
     the limit.
 
-    If the hard limit is 0, as in our systemd units, the limit cannot be set to 1. So the function
+    If the hard limit is 0, as in our systemd unit, the limit cannot be set to 1. So the function
     also clears the "dumpable" flag, which protects the process until its next exec.
 
     Ref: Linux fs/coredump.c.

@@ -6,7 +6,6 @@ packet that it sends.
 
 from __future__ import annotations
 
-import os
 import socket
 import subprocess
 import sys
@@ -241,8 +240,5 @@ def test_the_header_is_that_of_the_source(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @in_new_netns
-def test_all_programs_load_with_the_capabilities_of_the_routers_unit() -> None:
+def test_all_programs_load_with_the_capabilities_of_the_unit() -> None:
     subprocess.run(load_command(), check=True)
-    # as under the unit of release 0.2; older verifiers take a number on the stack for a pointer
-    if [int(each) for each in os.uname().release.split(".")[:2]] >= [6, 18]:
-        subprocess.run(load_command(without="PERFMON"), check=True)

@@ -6,6 +6,7 @@ import typer
 
 from weftnet.base import log
 from weftnet.cli.commands.launch import LegacyCommand, print_only
+from weftnet.cli.launch import split_units
 from weftnet.cli.launch.arguments import explicit
 from weftnet.cli.launch.control import run_control, with_shared
 from weftnet.cli.launch.host_checks import check_kernel, check_take_over
@@ -73,3 +74,4 @@ def host_init() -> None:
     done, failed = neighbours.raise_limits()
     for line in (*done, *failed):
         notify(line)
+    split_units.enable_successor()  # policy-rc.d may keep the package from running weft reload

@@ -21,7 +21,7 @@ import typer
 from weftnet.base.errors import ConfigError, OptionError
 from weftnet.cli import options as opt
 from weftnet.cli.hints import refuse_tokens, similar
-from weftnet.cli.launch import converge, running, service
+from weftnet.cli.launch import converge, running, service, split_units
 from weftnet.cli.launch.arguments import Words, given, options_of, parse, storable, typed_in
 from weftnet.cli.launch.request import UNSTORED, Request
 from weftnet.cli.launch.stored import PASSWORDS, Edit, Launch, Stored
@@ -126,6 +126,8 @@ def reload() -> None:
     if not is_in_unit:
         service.enter_host_mounts()
         _forget_variables()
+        if split_units.replace():
+            return
     if (found := _find_node()) is None:
         if is_in_unit:
             raise ConfigError("the node has ended, or has another --control-socket; restart it")

@@ -20,7 +20,8 @@ import anyio
 from weftnet.base.errors import ConfigError
 from weftnet.base.files import replace_file
 from weftnet.base.node_container import HOST_ROOT, MARK, in_container
-from weftnet.cli.launch.service import SPLIT_UNITS, UNIT
+from weftnet.cli.launch.service import UNIT
+from weftnet.cli.launch.split_units import SPLIT_UNITS
 from weftnet.cli.terminal import notify
 from weftnet.cni.install import Installed
 from weftnet.containers.runtimes.names import DOCKER_SOCKET, NAMED

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import typer
 
 from weftnet.base.errors import ConfigError
-from weftnet.cli.launch import converge, joining, running, service
+from weftnet.cli.launch import converge, joining, running, service, split_units
 from weftnet.cli.launch.converge import Outcome
 from weftnet.cli.launch.host_checks import check_mtu, check_take_over
 from weftnet.cli.launch.request import UNSTORED, Request
@@ -51,6 +51,7 @@ def detach(
         own = launch.options()
         if token is None and launch.adds_peers(options):
             refuse_peers(own)
+        has_restarted = has_stored and split_units.replace()
         node = running.find(own.control_socket)
         if node is not None and (outcome := _update(node, launch, environ)):
             joined = None if token is None else joining.ask_node(own, token)
@@ -61,6 +62,8 @@ def detach(
             check_take_over(own)
             joined = None if token is None else joining.join_stopped(own, launch.explicit(), token)
             outcome, summary = converge.start(launch, environ)
+    if has_restarted:
+        outcome.changed, outcome.node = True, "restarted"
     if summary:
         notify(summary)
         # The node logs these warnings too, but nobody reads the log of a detached launch.

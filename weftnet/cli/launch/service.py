@@ -19,8 +19,6 @@ from weftnet.linux import uapi
 from weftnet.linux.syscalls import setns
 
 UNIT: Final = "weft.service"
-#: The units that run control and router as separate services, in the order of their start.
-SPLIT_UNITS: Final = ("weft-control.service", "weft-router.service")
 #: The prefix of a warning. :func:`find_reason` skips such lines in the log of a failed start.
 WARNING: Final = "warning: "
 #: Maximum age of a journal entry that explains a failure. An older one may belong to an
@@ -37,6 +35,11 @@ def exists() -> bool:
 def runs(pid: int) -> bool:
     """Return whether the process is the node of the unit. 0 is one of another pid namespace."""
     return pid != 0 and _manages_us() and _property("MainPID") == str(pid)
+
+
+def is_started(unit: str) -> bool:
+    """Return whether a unit of this host runs, or systemd is trying to start it."""
+    return _manages_us() and systemctl("is-active", unit).stdout.startswith(("activ", "reloading"))
 
 
 def failure() -> str | None:
@@ -132,8 +135,7 @@ def enable() -> bool:
 def disable() -> None:
     """Stop the service and keep it from starting at the next boot, if this host has one."""
     if _manages_us():
-        for unit in (UNIT, *SPLIT_UNITS):  # one by one, so that a missing unit blocks no other
-            _succeeds("disable", "--now", unit)
+        _succeeds("disable", "--now", UNIT)
 
 
 def find_reason(log: str) -> str:
@@ -173,14 +175,14 @@ def _manages_us() -> bool:
 
 
 def _succeeds(*words: str) -> bool:
-    return _systemctl(*words).returncode == 0
+    return systemctl(*words).returncode == 0
 
 
 def _property(name: str) -> str:
-    return _systemctl("show", "--value", f"--property={name}", UNIT).stdout.strip()
+    return systemctl("show", "--value", f"--property={name}", UNIT).stdout.strip()
 
 
-def _systemctl(*words: str) -> subprocess.CompletedProcess[str]:
+def systemctl(*words: str) -> subprocess.CompletedProcess[str]:
     """Run systemctl in its own session, out of reach of Ctrl-C, which would not stop the job."""
     argv = ["systemctl", *words]
     return subprocess.run(
