@@ -13,7 +13,7 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from weftnet.cli import client
-from weftnet.control.run_lock import LOCK_NAME, STANDBY_NAME
+from weftnet.control.run_lock import LOCK_NAME, STANDBY_NAME, RunLock
 from weftnet.linux.lock_holder import is_locked
 
 OK = b"HTTP/1.0 200 OK\r\n\r\ndone"
@@ -96,6 +96,17 @@ def test_the_wait_ends(tmp_path, pauses):
     with locked(tmp_path / LOCK_NAME), pytest.raises(client.NodeUnreachableError, match="starting"):
         client.call(str(tmp_path / "s"), "POST", "/attach/c1", timeout_s=None)
     assert sum(pauses) == pytest.approx(client.TIMEOUT_S)
+
+
+def test_the_supervisor_keeps_its_lock_and_does_not_wait_for_itself(tmp_path, pauses):
+    (tmp_path / "s").touch()
+    with RunLock(tmp_path / "s") as lock:
+        with pytest.raises(client.NodeUnreachableError):
+            client.report(str(tmp_path / "s"))
+        assert not pauses
+        taking = [sys.executable, "-c", HOLD.replace("LOCK_EX", "LOCK_EX | fcntl.LOCK_NB")]
+        taken = subprocess.run([*taking, lock.path], input=b"\n", capture_output=True, check=False)
+        assert b"BlockingIOError" in taken.stderr
 
 
 def test_a_change_waits_for_the_unix_socket_if_the_port_responds_first(tmp_path, monkeypatch):

@@ -15,7 +15,6 @@ import math
 import os
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from pathlib import Path
@@ -35,6 +34,7 @@ from weftnet.base.http_request import (
     request,
 )
 from weftnet.base.node_container import in_container
+from weftnet.linux.lock_holder import holder_of, is_locked
 from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_PREFIX
 
 JSON: Final = "application/json"
@@ -313,7 +313,6 @@ def _try_each(
 def _runs(addresses: Sequence[HttpAddr]) -> bool:
     """Return whether a node or its standby holds its lock next to one of the Unix sockets."""
     from weftnet.control.run_lock import LOCK_NAME, STANDBY_NAME
-    from weftnet.linux.lock_holder import is_locked
 
     # A standby releases its own lock only after it has taken the node's lock, so in this order one
     # of the two checks sees it.
@@ -361,15 +360,13 @@ def _not_running(addresses: Sequence[HttpAddr]) -> NodeUnreachableError:
             EXIT_NOT_LAUNCHED,
         )
     for lock in locks.values():
-        with suppress(ConfigError):  # only root may read the lock
-            if (pid := lock.holder()) is not None:
-                launcher = f"process {pid}" if pid > 0 else "in another pid namespace"
-                return NodeUnreachableError(
-                    f"the node ({launcher}) does not respond at {where}: it is starting, "
-                    "or its socket was removed; wait, or run 'weft stop' and "
-                    "'weft launch --detach'",
-                    EXIT_NOT_RUNNING,
-                )
+        if (pid := holder_of(lock.path)) is not None:  # The caller may be the supervisor itself.
+            launcher = f"process {pid}" if pid > 0 else "in another pid namespace"
+            return NodeUnreachableError(
+                f"the node ({launcher}) does not respond at {where}: it is starting, "
+                "or its socket was removed; wait, or run 'weft stop' and 'weft launch --detach'",
+                EXIT_NOT_RUNNING,
+            )
     text = f"the node at {where} is not running; run 'weft launch --detach'"
     return NodeUnreachableError(text, EXIT_NOT_RUNNING)
 

@@ -33,19 +33,28 @@ def lock_holder(fd: int) -> int | None:
 def holder_of(path: Path) -> int | None:
     """Return the result of :func:`lock_holder` for a path, or None if the file cannot be opened.
 
-    This function opens and closes the file. By POSIX rules, that releases all locks that the
-    calling process has on the file.
+    The result is also None if the calling process holds the lock. The file is then not opened,
+    because by POSIX rules closing it would release that lock.
     """
-    with suppress(OSError), path.open("rb") as file:
-        return lock_holder(file.fileno())
+    with suppress(OSError):
+        if not _is_ours(path):
+            with path.open("rb") as file:
+                return lock_holder(file.fileno())
     return None
 
 
-def is_locked(path: Path) -> bool:
-    """Return whether another process locks a file, even if this process may not open the file.
+def _is_ours(path: Path) -> bool:
+    """Return whether this process locks a file. Ref: proc_pid_fdinfo(5)."""
+    for descriptor in (_PROC / "self/fd").iterdir():
+        with suppress(FileNotFoundError):  # The descriptor has just been closed.
+            info = _PROC / "self/fdinfo" / descriptor.name
+            if descriptor.samefile(path) and "\nlock:" in info.read_text():
+                return True
+    return False
 
-    Like :func:`holder_of`, this function releases the calling process's locks on the file.
-    """
+
+def is_locked(path: Path) -> bool:
+    """Return whether another process locks a file, even if this process may not open the file."""
     if os.access(path, os.R_OK):
         return holder_of(path) is not None
     with suppress(OSError):  # /proc/locks lists only the holders in this pid namespace.
@@ -81,10 +90,7 @@ def _open_files(pid: str) -> Iterator[str]:
 
 
 def in_use_message(path: Path) -> str:
-    """Return a message that a file is locked, which names the locking process and a remedy.
-
-    Like :func:`holder_of`, this function releases the calling process's locks on the file.
-    """
+    """Return a message that a file is locked, which names the locking process and a remedy."""
     by, remedy = "", "is another node running with it?"
     if (pid := holder_of(path)) is not None:
         threads = _threads(pid)
