@@ -174,6 +174,7 @@ class Supervisor:
         self._turn, self._turn_wanted = anyio.Lock(), anyio.Event()
         self._receiver: NotifyReceiver
         self._tasks: TaskGroup
+        self._stops: TaskGroup
         self._changing: anyio.CancelScope
 
     async def run(self, *companions: Companion, inherited: Inheritance | None = None) -> int:
@@ -355,7 +356,8 @@ class Supervisor:
             except OSError as err:
                 failure = f"cannot start the new processes: {_explain(err)}"
             change = self._change = Change(self._children)
-            async with anyio.create_task_group() as tasks:
+            # Await the stops too, or the end of the old control would later count as a crash.
+            async with anyio.create_task_group() as self._stops, anyio.create_task_group() as tasks:
                 self._changing = tasks.cancel_scope
                 for process in self._children:
                     tasks.start_soon(self._report_exit, change, process)
@@ -383,7 +385,7 @@ class Supervisor:
             elif verb is Verb.WITHDRAW:
                 self._children[process].signal(WITHDRAW)
             else:
-                self._tasks.start_soon(self._stop, process)
+                self._stops.start_soon(self._stop, process)
         if self._change is not None and self._change.is_over:
             self._changing.cancel()
 
