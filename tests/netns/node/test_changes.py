@@ -1,12 +1,11 @@
 """Tests that ``weft launch --detach`` and ``weft set`` change a running node without systemd.
 
-tests/systemd/test_changes.py has the same under the units.
+tests/systemd/test_changes.py has the same under the unit.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import signal
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -51,6 +50,11 @@ async def hosts_of_their_own(count: int) -> AsyncIterator[Lab]:
                 await host.run("mount", "--mkdir", "-t", "tmpfs", "tmpfs", directory)
         try:
             yield lab
+        except Exception as err:
+            for host in lab.hosts:
+                log = await host.run("tail", "-n60", "/var/log/weft.log", check=False)
+                err.add_note(f"The log of {host.name}:\n{log.stdout}")
+            raise
         finally:
             with anyio.CancelScope(shield=True):
                 for host in lab.hosts:
@@ -176,33 +180,24 @@ async def test_another_port_and_a_router_without_the_fast_path() -> None:
 
 
 @pytest.mark.daily
-async def test_commands_take_turns_and_outlive_their_terminal() -> None:
+@pytest.mark.parametrize("own", ["", "--mtu=1300"], ids=["stored", "own"])
+async def test_set_changes_a_node_in_the_foreground(own: str) -> None:
     async with hosts_of_their_own(1) as lab:
         (host,) = lab.hosts
-        await weft(host, "launch -d")
-        one = host.spawn(*weft_argv(), "set", "--dns-ttl=7", env=weft_environment())
-        await until(lambda: len(host.pids("launch")) == 2, "the standby", poll_s=0.01)
-        one.kill(signal.SIGHUP)
-        await weft(host, "set --mtu=1300")
-        assert await one.wait() == 0
-        assert (await weft(host, "set")).stdout.split() == ["--dns-ttl=7", "--mtu=1300"]
-
-
-@pytest.mark.daily
-async def test_the_predecessor_goes_on_if_its_successor_is_killed() -> None:
-    async with hosts_of_their_own(2) as lab:
-        _, host = lab.hosts
-        await launch_pair(lab)
-        before = {role: host.pids(role) for role in ("launch", "router", "control")}
-        async with Pinging(*lab.containers) as ping:
-            changing = host.spawn(*weft_argv(), "set", "--dns-ttl=7", env=weft_environment())
-            await until(lambda: before["control"][0] not in host.pids("control"), "control's end")
-            (successor,) = set(host.pids("launch")) - set(before["launch"])
-            os.kill(successor, signal.SIGKILL)
-            assert await changing.wait() == 1
-            await until(lambda: is_connected(host), "the connection")
-        assert ping.missing == []
-        assert (host.pids("launch"), host.pids("router")) == (before["launch"], before["router"])
+        await weft(host, "set --nickname=kept")
+        words = [own, "--nickname=kept"] if own else []
+        node = host.spawn(*weft_argv(), "launch", *words, env=weft_environment())
+        await until(lambda: "node ready" in node.stderr(), "the node is ready")
+        supervisor, router = host.pids("launch"), host.pids("router")
+        changed = await weft(host, "set --dns-ttl=7")
+        assert ("lasts only until it stops" in changed.stderr) == bool(own)
+        assert ("--dns-ttl=7" in await stored(host)) != bool(own)
+        shown = (await weft(host, "set")).stdout.split()
+        assert {*shown} == {"--nickname=kept", "--dns-ttl=7", *words}
+        assert host.pids("launch") == supervisor
+        assert host.pids("router") != router
+        assert await node.stop(signal.SIGINT) == 0
+        assert not host.pids("router")
 
 
 @pytest.mark.daily
