@@ -41,3 +41,13 @@ class FloodTable:
         )
         if code < 0:
             raise ValueError(f"datapath refused receivers: code {code}")
+
+    def save_recent(self) -> bytes:
+        """Return the recently received floods, by which their duplicates are recognised."""
+        length = lib.wn_floods_save(self._datapath.c, ffi.NULL, 0)
+        saved = bytearray(length)
+        return bytes(saved[: lib.wn_floods_save(self._datapath.c, ffi.from_buffer(saved), length)])
+
+    def restore_recent(self, saved: bytes) -> None:
+        """Restore the result of :meth:`save_recent` from a data path with the same indices."""
+        lib.wn_floods_restore(self._datapath.c, saved, len(saved))

@@ -52,6 +52,7 @@ from weftnet.capture.tap import TapPort
 from weftnet.contract.ipc import SCHEMA_VERSION, ConnectionSpec, Snapshot
 from weftnet.crypto.sealed import Progress, progress
 from weftnet.native.datapath import Datapath
+from weftnet.native.floods import FloodTable
 from weftnet.native.sockets import SocketPair
 from weftnet.options.node import RouterOptions
 from weftnet.router.connections.connections import SleeveConnection, SleeveConnections
@@ -184,7 +185,7 @@ def handover_data(
         mixed=table.flags.is_mixed,
     )
     macs = tuple((mac, names[peer]) for mac, peer, _ in entries if peer in names)
-    floods = b""
+    floods = FloodTable(datapath).save_recent()
     return HandoverData(instance, state, used, macs, gso_types, paths, keys, floods, table.indices)
 
 
@@ -229,6 +230,7 @@ class Handover(msgspec.Struct):
         """Restore the predecessor's MAC addresses and floods. Apply the handed-over state first."""
         macs = ((mac, table.index_of(peer)) for mac, peer in self.data.macs if peer in table.peers)
         datapath.fill_fdb(macs, int(time.monotonic()))
+        FloodTable(datapath).restore_recent(self.data.floods)
 
     async def confirm(self) -> None:
         """Notify the predecessor that it must not resume. Call this just before forwarding."""

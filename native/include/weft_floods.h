@@ -38,6 +38,10 @@ typedef struct wn_flood_settings {
     uint32_t floods_per_s; /* rate limit for flooded ARP requests and neighbour solicitations; 0: no limit */
 } wn_flood_settings;
 void wn_floods_set(wn_datapath *dp, const wn_flood_settings *settings);
+/* For a handover: write as many of the remembered floods to `out` as fit into `room`, and return the length of all. */
+size_t wn_floods_save(wn_datapath *dp, uint8_t *out, size_t room);
+/* Remember the floods that a predecessor with the same peer and forwarder indices has saved. Swap in tables first. */
+void wn_floods_restore(wn_datapath *dp, const uint8_t *saved, size_t len);
 /* Set the clock of the duplicate detection, for a simulation with one thread. With 0, the system's clock is used. */
 void wn_floods_set_clock(wn_datapath *dp, uint64_t now_ms);
 

@@ -184,3 +184,50 @@ void wn_trees_compare(const wn_tables *old, wn_tables *tables, uint64_t now_ms)
             after->overlap_until_ms = before->parent != after->parent ? until_ms : before->overlap_until_ms;
     }
 }
+
+/* An entry of the table in a handover. Its layout and the hash are part of the format in router/handover.py. */
+typedef struct saved_flood {
+    uint16_t bucket, way;
+    wn_frame_key key;
+    wn_copies copies;
+    uint16_t padding;
+} saved_flood;
+
+size_t wn_floods_save(wn_datapath *dp, uint8_t *out, size_t room)
+{
+    const wn_duplicates *table = &dp->floods.duplicates;
+    const uint32_t now_ms = (uint32_t)wn_coarse_ms(dp);
+    size_t len = 0;
+    pthread_mutex_lock(&dp->fdb_lock);
+    for (uint16_t bucket = 0; bucket < WN_DUPLICATE_BUCKETS; bucket++) {
+        for (uint16_t way = 0; way < WN_DUPLICATE_WAYS; way++) {
+            const wn_frame_key key = table->keys[bucket][way];
+            if (!key.tag || now_ms - key.burst_ms > LATE_WINDOW_MS)
+                continue;
+            const saved_flood entry = {bucket, way, key, table->copies[way][bucket], 0};
+            if (len + sizeof entry <= room)
+                memcpy(out + len, &entry, sizeof entry);
+            len += sizeof entry;
+        }
+    }
+    pthread_mutex_unlock(&dp->fdb_lock);
+    return len;
+}
+
+void wn_floods_restore(wn_datapath *dp, const uint8_t *saved, size_t len)
+{
+    wn_duplicates *table = &dp->floods.duplicates;
+    wn_wrlock(&dp->lock);
+    saved_flood entry;
+    for (size_t at = 0; at + sizeof entry <= len; at += sizeof entry) {
+        memcpy(&entry, saved + at, sizeof entry);
+        if (entry.bucket < WN_DUPLICATE_BUCKETS && entry.way < WN_DUPLICATE_WAYS) {
+            table->keys[entry.bucket][entry.way] = entry.key;
+            table->copies[entry.way][entry.bucket] = entry.copies;
+        }
+    }
+    /* The trees have changed with the restart of control that precedes a handover. */
+    for (uint16_t i = 0; i < dp->tables->n_peers; i++)
+        dp->tables->peers[i].overlap_until_ms = wn_coarse_ms(dp) + OVERLAP_MS;
+    wn_wrunlock(&dp->lock);
+}

@@ -10,6 +10,7 @@ from tests.native.floods.network import data
 from tests.native.world import BROADCAST, DatapathHarness, datagram, forwarder_of, frame_of, record
 from weftnet.native import ffi, lib
 from weftnet.native.datapath import Batch, Tables
+from weftnet.native.floods import FloodTable
 
 US, PARENT, OTHER, OLD, CHILD, SOURCE = range(6)
 FRAME = frame_of(50, BROADCAST)
@@ -59,6 +60,18 @@ def test_the_first_copy_counts_from_any_neighbour() -> None:
     assert relay.flood(OTHER, FRAME) == (1, 1)
     assert relay.flood(PARENT, FRAME) == relay.flood(OLD, FRAME) == (0, 0)
     assert relay.counted()["duplicate_frames"] == 2
+
+
+def test_a_successor_knows_the_floods_that_its_predecessor_has_passed_on() -> None:
+    old, new, forgotten = Relay(), Relay(), frame_of(51, BROADCAST)
+    old.flood(PARENT, forgotten)
+    for relay in (old, new):
+        relay.pass_time(5000)
+    assert FloodTable(old.datapath).save_recent() == b""
+    assert old.flood(OTHER, FRAME) == (1, 1)
+    FloodTable(new.datapath).restore_recent(FloodTable(old.datapath).save_recent())
+    assert new.flood(PARENT, FRAME) == (0, 0)
+    assert new.flood(OTHER, FRAME) == (1, 1), "its sender has repeated it"
 
 
 @pytest.mark.parametrize("ticks_first", [False, True])
