@@ -170,7 +170,8 @@ class StreamPlanner:
         now = self._mesh.now()
         if state == STREAM_OPEN:
             self._blocked_since[link.peer] = now - SILENT_S
-            link.had_udp = False
+            # A stream from the previous connection ends the time for which UDP is tried.
+            link.had_udp, link.retry_at = False, min(link.retry_at, now + REPLACE_PAUSE_S)
             self._streamed.add(link.peer)
         elif state == STREAM_CLOSED:
             self._streamed.discard(link.peer)
