@@ -158,7 +158,7 @@ async def test_a_successor_caches_the_same_connections(pair: NetworkPair) -> Non
     pair.run(FOLLOWS_S)
     pair.warm_up()
     assert [flow.client_port for flow in network.flows.values()] == ports, "one was broken"
-    old.close()  # it would stay for ten seconds
+    old.close()
 
 
 @pytest.mark.daily
