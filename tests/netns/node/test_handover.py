@@ -150,6 +150,7 @@ async def test_a_pod_of_kubernetes_is_replaced(tmp_path: Path) -> None:
             assert old is not None
             cluster.start(host, "--standby", "--ready-file", f"/run/{host.name}/ready")
             await until(ready.exists, "the second pod stands by")
+            cluster.call(host, "STATUS", two).assert_empty()  # the grace period counts from here
             old.kill(signal.SIGTERM)
             while old.returncode is None:
                 cluster.call(host, "STATUS", two).assert_empty()
