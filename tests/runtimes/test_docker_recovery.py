@@ -16,6 +16,7 @@ import pytest
 
 from tests.nameserver.probe import ANSWERED, DROPPED, outcome, probing
 from tests.netns.stopping import killed
+from tests.releases import PREVIOUS, built
 from tests.runtimes.docker import IMAGE, NEEDS_DOCKER, start_dockers
 from tests.runtimes.docker_driver import (
     SERVER,
@@ -228,10 +229,12 @@ async def test_reset_removes_the_networks(docker):
 
 
 @pytest.mark.daily
-async def test_no_name_is_denied_until_the_node_stops_for_good():
+@pytest.mark.parametrize("release", [None, PREVIOUS], ids=["current", "previous"])
+async def test_no_name_is_denied_until_the_node_stops_for_good(release):
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         (docker,) = await start_dockers(first)
+        first.code = release and await built(release)
         await lab.start_weft()
         await until_network(docker)
         await lab.new_guest(second, "db").attach()
@@ -247,6 +250,7 @@ async def test_no_name_is_denied_until_the_node_stops_for_good():
 
         await until(lambda: query("db") == ANSWERED, "db is known")
         with probing(path, DOCKERS, "db") as outcomes:
+            first.code = None
             await replace()
             await until(lambda: query("db") == ANSWERED, "the successor serves")
             with killed(first, "control"):

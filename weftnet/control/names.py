@@ -28,13 +28,14 @@ from weftnet.containers.service import ContainerService
 from weftnet.contract.networks import PODMAN_DOMAIN
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.docker.endpoints import is_endpoint
+from weftnet.host.files import HostFiles
 from weftnet.host.firewall.ruleset import dns_table_name
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.linux.packet_filter.redirect import delete_tables
 from weftnet.mesh.gossip.dns_wire import NUMBERS
 from weftnet.nameserver.channel import HasPath
 from weftnet.nameserver.domain import Domain
-from weftnet.nameserver.embedded import stop_dropping
+from weftnet.nameserver.embedded import drop_after_predecessor, stop_dropping
 from weftnet.nameserver.forwarder import PORT
 from weftnet.nameserver.local import AttachedContainer, Idents, LocalNames, ShortNames
 from weftnet.nameserver.scopes import RuntimeDns, Scopes
@@ -46,6 +47,7 @@ from weftnet.options.node import ControlOptions, NameOptions
 from weftnet.state.store import StateStore
 
 _DOCKER_BRIDGE: Final = "docker0"
+_DOCKER_NAMESPACES: Final = "/var/run/docker/netns"
 #: Maximum time for which a node that has started waits for the names of its former peers.
 _RETURN_S: Final = 5.0
 #: Maximum further time for a peer whose router is still reachable, and so will soon connect.
@@ -232,6 +234,20 @@ async def learn_names(
     if networks is not None:
         await networks.fetch_records()
     names.learning.end()
+
+
+def prepare_handover(options: ControlOptions) -> None:
+    """Keep Docker's resolver from denying names when the running control process ends.
+
+    A standby calls this, because the control process of 0.6.0 leaves nothing that drops queries.
+    """
+    files = HostFiles.of(options.host_root, options.proc_path)
+    for each in Path(files.path(_DOCKER_NAMESPACES)).glob("*"):
+        with (
+            suppress(WeftError, OSError),
+            files.netns(f"{_DOCKER_NAMESPACES}/{each.name}") as netns,
+        ):
+            netns.run(drop_after_predecessor)
 
 
 def _follow_containers(containers: ContainerService, changed: Callable[[Idents], object]) -> None:

@@ -38,6 +38,7 @@ from weftnet.base.timer_scale import scaled
 from weftnet.contract.networks import PODMAN_DOMAIN
 from weftnet.linux.netns import Netns
 from weftnet.linux.packet_filter.conntrack import delete_flows, delete_translated_flows
+from weftnet.linux.packet_filter.nft_chains import has_owner
 from weftnet.linux.packet_filter.redirect import (
     ALIAS_PORT,
     EXEMPT_MARK,
@@ -136,6 +137,12 @@ def stop_dropping(netns: Netns) -> None:
     """Leave a namespace's queries to the runtime's resolver when no server runs. This blocks."""
     with contextlib.suppress(PlatformError):
         netns.run(partial(delete_tables, _DROP_TABLE))
+
+
+def drop_after_predecessor() -> None:
+    """Add the table that drops queries if 0.6.0 serves this thread's namespace, one of Docker's."""
+    if has_owner(Family.IPV4.nft, _TABLE):
+        drop_output(_DROP_TABLE, [DOCKERS], PORT, _OURS[Family.IPV4], _DROP_S)
 
 
 class Share:

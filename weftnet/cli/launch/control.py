@@ -94,7 +94,10 @@ def _run_control(options: ControlOptions) -> None:
             wait_for_activation(Preflight(options).wait_reason)
         else:
             if is_successor:
+                from weftnet.control.names import prepare_handover
+
                 _check_standby(with_peers_file(options))
+                prepare_handover(options)
             wait_for_activation()
         if is_successor:
             _await_predecessor(options)
