@@ -35,6 +35,7 @@ REPLACES: Final = "WEFT_REPLACES"
 STEP_ASIDE: Final = signal.SIGUSR1
 #: The signal that withdraws a successor router. The successor dies of it while its predecessor can
 #: still resume, and ignores it from then on. Either way, exactly one of the two routers goes on.
+#: Control stops on this signal, and leaves the host ready for the control that follows.
 WITHDRAW: Final = signal.SIGUSR2
 _REASON_LEN_MAX: Final = 1000
 _POLL_S: Final = 2.0

@@ -142,8 +142,8 @@ class Control:
     remedies = Remedies()
     #: The warnings of :func:`weftnet.control.kept_options.keep_options`.
     not_applied: Sequence[NodeWarning] = ()
-    #: Whether another control process will follow if this one ends now. That is so from the moment
-    #: a router forwards, until the whole node stops.
+    #: Whether another control process will follow if this one ends now. That is so in a change, and
+    #: from the moment a router forwards until the whole node stops.
     has_successor = False
 
     def __init__(self, options: ControlOptions, resources: contextlib.ExitStack) -> None:

@@ -9,7 +9,8 @@ The process starts in this order:
 5. It sends READY by sd_notify.
 
 Every error in the user's input is found before READY, and ends the process with a one-line message.
-SIGHUP makes the process reread the peers file. SIGTERM and SIGINT stop the process.
+SIGHUP makes the process reread the peers file. SIGTERM and SIGINT stop the process. So does
+:data:`~weftnet.base.standby.WITHDRAW`, by which the supervisor says that another control follows.
 
 Besides the usual sd_notify variables, the supervisor gets two more: X_WEFT_ROUTER is "ready" or
 "gone", and X_WEFT_ROUTER_PID is the process ID of the router concerned.
@@ -31,6 +32,7 @@ from anyio.abc import SocketListener
 
 from weftnet.base.errors import WeftError, first_error
 from weftnet.base.sdnotify import Notifier
+from weftnet.base.standby import REPLACES, WITHDRAW
 from weftnet.base.threads import run_in_thread
 from weftnet.base.watchdog import keeping_alive
 from weftnet.contract.warnings import NodeWarning
@@ -45,6 +47,7 @@ from weftnet.options.node import ControlOptions
 from weftnet.state.store import state_path
 
 ROUTER_VARIABLE: Final = "X_WEFT_ROUTER"
+_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, WITHDRAW)
 
 #: Creates the :class:`Control` for one kind of node. It pushes everything that must be closed at
 #: shutdown onto the exit stack.
@@ -75,13 +78,14 @@ async def _run(
     options: ControlOptions, kind: MakeControl, not_applied: Sequence[NodeWarning]
 ) -> None:
     with (
-        anyio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals,
+        anyio.open_signal_receiver(*_SIGNALS) as signals,
         contextlib.ExitStack() as resources,
     ):
         open_files.raise_limit()
         has_run = os.access(state_path(options.db_prefix), os.F_OK) or index_of(options.bridge)
         control = kind(options, resources)
         control.not_applied = not_applied
+        control.has_successor = REPLACES in os.environ  # the previous control returns otherwise
         for warning in not_applied:
             log.warning(warning.line)
         notifier = Notifier()
@@ -121,9 +125,9 @@ async def _run(
             for part in parts:
                 if part.stop is not None:
                     await part.stop()
-            # If the router is gone, the whole node is stopping, since the supervisor stops the
-            # router first. Check that now, because the cancellation closes the router's link.
-            control.has_successor = control.link.core.ready is not None
+            # When the whole node stops, the router ends first. Check its link now, because the
+            # cancellation closes it.
+            control.has_successor = signum == WITHDRAW or control.link.core.ready is not None
             tasks.cancel_scope.cancel()
         if not control.has_successor:
             await run_in_thread(delete_flows, options.port)

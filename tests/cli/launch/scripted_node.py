@@ -38,7 +38,7 @@ def _control() -> None:
     Notifier().ready("listening")
     _reach("serves")
     reported = ""
-    while signal.sigtimedwait({signal.SIGTERM}, _POLL_S) is None:
+    while signal.sigtimedwait({signal.SIGTERM, WITHDRAW}, _POLL_S) is None:
         if FORWARDER.exists() and (pid := FORWARDER.read_text()) != reported:
             reported = pid
             Notifier().send(X_WEFT_ROUTER="ready", X_WEFT_ROUTER_PID=pid)
@@ -60,7 +60,7 @@ def _child(role: str) -> None:
     wait_for_activation()
     _reach("begins")
     if role == "control":
-        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGHUP})
+        signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM, signal.SIGHUP, WITHDRAW})
         _control()
     else:
         _router()

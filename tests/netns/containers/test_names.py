@@ -8,6 +8,7 @@ Ref: docs/guides/dns.md, docs/protocol/dns.md, docs/internals/testing.md#weave-n
 
 from __future__ import annotations
 
+import os
 import shutil
 import subprocess
 import time
@@ -33,8 +34,9 @@ from tests.netns.containers.names import (
 )
 from tests.netns.node.successors import RANGE, start, weave_net_was_here
 from tests.netns.stopping import killed
-from tests.netns.support import TOOLS, netns
+from tests.netns.support import TOOLS, netns, until_logged
 from tests.waiting import until
+from weftnet.base.standby import WITHDRAW
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.node import Node
@@ -211,6 +213,11 @@ async def test_no_name_is_denied_while_control_is_replaced() -> None:
                 await until(lambda: here[outcome] > before + 2, f"queries are {outcome}")
 
             with killed(first, "control"):
+                await until_more(DROPPED)
+            await until_more(ANSWERED)
+            with killed(first, "router"):  # as when a change goes back in the routers' handover
+                await until_logged(first, "router gone")
+                os.kill(*first.pids("control"), WITHDRAW)
                 await until_more(DROPPED)
             await until_more(ANSWERED)
             await first.hand_over(await first.stand_by(peers=[]))

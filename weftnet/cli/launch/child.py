@@ -7,6 +7,7 @@ import os
 import signal
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
+from signal import Signals
 from typing import Final
 
 import anyio
@@ -104,21 +105,21 @@ class Child:
                 self.begin()
             return self._status
 
-    def signal(self, signum: signal.Signals) -> None:
+    def signal(self, signum: Signals) -> None:
         """Send a signal, unless the child has exited."""
         if self.alive:
             pidfd_send_signal(self._pidfd, signum)
 
-    async def stop(self, grace_s: float) -> bool:
-        """Send SIGTERM, and SIGKILL after ``grace_s``; return whether SIGTERM was enough.
+    async def stop(self, grace_s: float, first: Signals = Signals.SIGTERM) -> bool:
+        """Send the signal ``first``, and SIGKILL after ``grace_s``; return whether it was enough.
 
         A child in uninterruptible sleep is left behind after another ``grace_s``.
         """
-        for signum in (signal.SIGTERM, signal.SIGKILL):
+        for signum in (first, signal.SIGKILL):
             self.signal(signum)
             with anyio.move_on_after(grace_s):
                 await self.wait()
-                return signum == signal.SIGTERM
+                return signum == first
         return False
 
     def restart_watchdog(self) -> None:
@@ -163,6 +164,6 @@ def describe_exit(status: int) -> str:
     if status >= 0:
         return f"exit status {status}"
     try:
-        return signal.Signals(-status).name
+        return Signals(-status).name
     except ValueError:
         return f"signal {-status}"

@@ -385,7 +385,8 @@ class Supervisor:
             elif verb is Verb.WITHDRAW:
                 self._children[process].signal(WITHDRAW)
             else:
-                self._stops.start_soon(self._stop, process)
+                signum = WITHDRAW if process.role == _CONTROL else signal.SIGTERM
+                self._stops.start_soon(self._stop, process, signum)
         if self._change is not None and self._change.is_over:
             self._changing.cancel()
 
@@ -394,8 +395,8 @@ class Supervisor:
     def _is_alive(self, process: Process) -> bool:
         return process in self._children and self._children[process].alive
 
-    async def _stop(self, process: Process) -> None:
-        if self._is_alive(process) and not await self._children[process].stop(STOP_GRACE_S):
+    async def _stop(self, process: Process, signum: signal.Signals = signal.SIGTERM) -> None:
+        if self._is_alive(process) and not await self._children[process].stop(STOP_GRACE_S, signum):
             log.warning("child had to be killed", extra=kv(child=process))
 
     async def _stop_children(self) -> None:
