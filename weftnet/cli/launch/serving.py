@@ -194,7 +194,9 @@ class Server:
         plan = msgspec.structs.replace(self._plan)
         environ = plan.origin.environ | {"PYTHONPATH": program.path}
         plan.origin = msgspec.structs.replace(plan.origin, environ=environ)
-        argv = [program.python, "-P", "-m", "weftnet.cli", "launch", *plan.origin.words]
+        # Only a rollback reads these words. Those of a node without a file may have a password.
+        words = plan.origin.words if plan.origin.path else []
+        argv = [program.python, "-P", "-m", "weftnet.cli", "launch", *words]
         descriptors = self._lock.fileno(), connection.fileno()
 
         def variables(*, is_trial: bool) -> dict[str, str]:
