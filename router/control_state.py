@@ -82,6 +82,8 @@ class ControlState:
 
     def control_lost(self) -> None:
         """Keep all direct paths and held routes while control is down and cannot restore them."""
+        self._table.retention.retain_replacements(self._table.applied, time.monotonic())
+        self._report_retained(repeat=False)
         self.apply_verdicts(PathVerdicts(frozenset(self._table.pinned), held=self._table.absent))
 
     def apply_verdicts(self, verdicts: PathVerdicts) -> None:

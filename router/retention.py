@@ -125,6 +125,11 @@ class Retention:
                     may_persist=connection.echoes and connection.grant is not None,
                 )
 
+    def retain_replacements(self, applied: RoutingState, now: float) -> None:
+        """Retain the new connections, because control may have ended before it routed over them."""
+        names = [name for name, each in self._retained.items() if each.replaced_at is not None]
+        self.retain(names, applied, now)
+
     def limit(self, name: bytes) -> None:
         """Stop a connection from persisting.
 

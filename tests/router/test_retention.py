@@ -494,6 +494,16 @@ def test_the_successor_of_a_retained_connection_has_time_to_get_its_routes() -> 
     assert P3 not in router.table.peers
 
 
+def test_a_new_connection_keeps_its_routes_if_control_ends_before_it_has_made_any() -> None:
+    router = persistent()
+    new = connection(P1, conn=9, overlaps=True, echoes=True, grant=GRANT)
+    router.delta(peers=(peer(P1),), connections=(new,))
+    router.table.retention.retain_replacements(router.table.applied, router.now)
+    wait(router, LATER_S)
+    assert router.send(11) + router.send(33) == [(P1, P1), (P1, P3)]
+    assert flooded(router) == BOTH
+
+
 def test_a_route_is_held_while_another_router_reaches_its_peer() -> None:
     router = overlapping()
     router.delta(peers_gone=(P3,), unicast=SNAPSHOT.unicast[:2], broadcast=SNAPSHOT.broadcast[:1])
