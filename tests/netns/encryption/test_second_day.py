@@ -81,7 +81,7 @@ async def test_a_launch_takes_the_networks_options_and_can_be_repeated():
         for options in (("--join", token), ()):
             assert (await launch(host, "--detach", *options)).returncode == 0
         differing = await launch(host, "--trusted-subnets=10.0.0.0/8", "--join", token)
-        assert (differing.returncode, "add --detach" in differing.stderr) == (1, True)
+        assert (differing.returncode, "with 'weft set'" in differing.stderr) == (1, True)
         assert (await host.report())["Pids"] == report["Pids"]
         assert (host.run_path / "weft-members").read_bytes() == before
 
