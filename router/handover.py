@@ -360,8 +360,8 @@ async def wait_for_successor(
     try:
         listener = await anyio.create_unix_listener(path, mode=0o600)
     except OSError as err:
-        # A systemd unit may lack permission to write there. No other router asks such a unit to
-        # hand over, so this is not an error.
+        # A `weft router` in a sandbox of its own may lack permission to write there. No successor
+        # asks such a router to hand over, so this is not an error.
         log.debug("no router can take over from this one", extra=kv(addr=path, err=str(err)))
         await anyio.sleep_forever()
     try:
