@@ -92,6 +92,18 @@ def test_requests_take_turns_and_a_repeated_one_changes_nothing(node: Node) -> N
     assert not RestartLog(node.control_socket).recent(time.time())
 
 
+def test_an_edit_of_the_file_during_a_change_is_kept(node: Node) -> None:
+    node.hold("new-control-begins")
+    result = node.ask("new")
+    node.reached("new-control-begins")
+    node.file.write_text(node.file.read_text().replace('="', '="--dns-ttl=21 '))
+    node.release()
+    assert result.result() == Result(is_restarted=True)
+    node.until_runs("new")
+    assert "--dns-ttl=21" in Stored(node.file).file.arguments
+    assert node.ask("new").result().is_restarted, "the next request applies the edit"
+
+
 @pytest.mark.parametrize("victim", ["control", "router"])
 @pytest.mark.parametrize("step", STEPS)
 def test_the_death_of_a_new_process_changes_nothing(node: Node, step: str, victim: str) -> None:

@@ -133,6 +133,10 @@ async def test_a_mistake_is_refused_before_anything_stops() -> None:
             "--unset password-file": "has had a password",
         }.items():
             assert cause in (await weft(host, f"set {words}", 1)).stderr.splitlines()[-1], words
+        small = "/var/lib/small"
+        await host.run("mount", "--mkdir", "-t", "tmpfs", "-o", "size=4k", "tmpfs", small)
+        await host.run("sh", "-c", f"mv {FILE} {small}/env && ln -s {small}/env {FILE}")
+        assert "No space left" in (await weft(host, "set --dns-ttl 7", 1)).stderr
         assert (host.pids("control"), await stored(host)) == before
 
 

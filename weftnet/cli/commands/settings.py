@@ -102,7 +102,8 @@ def set_options(
 
     def edited(stored: Stored | None, own_words: Sequence[str] = ()) -> Launch:
         before = Launch(stored, Edit(), own_words).before.get("peers", [])
-        changes["peers"] = _peers(before, options.peers or (), remove_peer or ())
+        if options.peers or remove_peer:
+            changes["peers"] = _peers(before, options.peers or (), remove_peer or ())
         launch = Launch(stored, Edit(changes, no_password=options.no_password), own_words)
         _check_removals(launch, [field for field, each in changes.items() if not each])
         if launch.adds_peers(options):
@@ -135,6 +136,7 @@ def reload() -> None:
     node, control_socket = found
     if not is_in_unit and service.runs(node.pid):
         if service.hands_over():  # only the unit knows which installation the node is to run
+            Launch(Stored(), Edit()).options()  # a mistake in the file gets its own exit code
             service.reload()
             notify("the node runs the installed release with its settings; see weft status")
             return

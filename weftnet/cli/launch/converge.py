@@ -162,6 +162,8 @@ def update(
             "launch, and with the same --control-socket"
         )
     launch.check_state_stays(is_running=True)
+    if own.path and launch.stored is not None and launch.changed():
+        launch.stored.check_writable()  # the next change or start would undo one that is not stored
     outcome = _announce(launch, Outcome(), is_service=is_service)
     if further := [e for e in own.changes_to(launch.settings) if e not in launch.changes()]:
         notify("applying to the running node:", *map(str, further))
@@ -181,8 +183,13 @@ def update(
         notify(f"the change has failed; {state}{stays}")
         _explain_failure(launch)
         raise ConfigError(result.error)
-    if not result.is_stored or own.path != launch.path:
+    if own.path != launch.path:
         _save(launch, result.refused)
+    elif not result.is_stored and launch.changed():
+        try:
+            launch.save(result.refused)
+        except ConfigError as err:
+            raise ConfigError(f"the node runs with the change, but {err}; repeat it") from err
     if result.error:
         raise ConfigError(result.error)
     if result.is_restarted or turn.greeting.note != before:

@@ -82,11 +82,24 @@ class Stored:
         if not is_edited:
             self._written = content
 
+    def is_edited(self) -> bool:
+        """Return whether somebody else has changed the file meanwhile. Raises ConfigError."""
+        return self._read() != self._written
+
+    def check_writable(self) -> None:
+        """Raise ConfigError if the file could not be replaced now, as on a full disk."""
+        trial = (target := self.path.resolve()).with_name(f".{target.name}.trial")
+        try:
+            _replace(trial, self._content + b"\n")
+            trial.unlink()
+        except OSError as err:
+            raise ConfigError(f"cannot write {self.path}: {err.strerror}") from err
+
     def restore(self) -> None:
         """Undo :meth:`save`. Raises ConfigError."""
         if not self._has_saved:
             return
-        if self._read() == self._written:
+        if not self.is_edited():
             _write(self.path, self._content)
             self._written = self._content
         else:
@@ -147,7 +160,7 @@ class Launch:
 
     def __init__(self, stored: Stored | None, edit: Edit, words: Sequence[str] = ()) -> None:
         self.edit = edit
-        self._stored = stored
+        self.stored = stored
         self._file = EnvFile(b"", "") if stored is None else stored.file
         self.path = "" if stored is None else str(stored.path)
         self.variables = self._file.variables
@@ -298,14 +311,18 @@ class Launch:
 
         The options whose names are in ``refused`` keep their stored values. ``with_once`` also
         stores the words in ``once``, because a starting node gets its options only from the file.
+        If somebody has edited the file meanwhile, the edit of this launch is applied on top.
         """
+        if self.stored is not None and not with_once and self.stored.is_edited():
+            Launch(Stored(self.stored.path), self.edit).save(refused)
+            return
         arguments = self.arguments
         if kept := {f for f in self.changed() if declared(LaunchOptions)[f].name in refused}:
             words = {field: each for field, each in self.after.items() if field not in kept}
             arguments = command_line(words | {f: self.before.get(f, []) for f in kept})
         is_new = self.arguments != self._file.arguments
-        if self._stored is not None and (self._is_launch or is_new or self.once):
-            self._stored.save([*(self.once if with_once else ()), *arguments])
+        if self.stored is not None and (self._is_launch or is_new or self.once):
+            self.stored.save([*(self.once if with_once else ()), *arguments])
 
     def undoing(self) -> ExitStack:
         """Return the steps that put the stored settings back after a node has failed to start.
@@ -322,8 +339,8 @@ class Launch:
         if self.had_password():  # stored options may be older than the password record
             with suppress(ConfigError):  # if this fails, the node writes the record itself
                 record.save(True)
-        if self._stored is not None:
-            undo.callback(self._stored.restore)
+        if self.stored is not None:
+            undo.callback(self.stored.restore)
         return undo
 
 
@@ -336,7 +353,7 @@ def _replace(path: Path, content: bytes) -> None:
     if not content:
         path.unlink(missing_ok=True)
         return
-    path.parent.mkdir(exist_ok=True, mode=0o700 if path == GUEST_FILE else 0o755)
+    path.parent.mkdir(exist_ok=True, mode=0o700 if path.parent == GUEST_FILE.parent else 0o755)
     mode, owner = 0o600, None  # a new file is private, since the operator may add a password
     if path.exists():
         old = path.stat()
