@@ -171,6 +171,7 @@ def check_one_unit(host: Machine) -> None:
     assert host.run("systemctl", "list-units", "--all", "--no-legend", "weft-*") == ""
 
 
+@pytest.mark.daily
 def test_the_two_units_of_0_6_0_become_one(tmp_path: Path) -> None:
     """The first host has drop-ins, and runs. The second has an edited copy, and is stopped."""
     old, new = releases.packaged(releases.PREVIOUS), roots.package()
