@@ -215,6 +215,8 @@ static int waits(const struct call *call)
 static int connect_with_retries(const struct call *call)
 {
     const int64_t begin_ms = now_ms();
+    const int creates = !strcmp(call->command, "ADD") || !strcmp(call->command, "CREATE");
+    const int64_t not_launched_ms = creates ? call->timeout_ms / NOT_LAUNCHED_SHARE : 0;
     for (;;) {
         const int fd = connect_once(call);
         if (fd < 0 && errno == EAGAIN) { /* the backlog is still full */
@@ -225,8 +227,7 @@ static int connect_with_retries(const struct call *call)
         if (fd >= 0 || !waits(call) || (errno != ENOENT && errno != ECONNREFUSED))
             return fd;
         const int reason = errno;
-        const int64_t share = is_launched(call) ? LAUNCHED_SHARE : NOT_LAUNCHED_SHARE;
-        if (now_ms() - begin_ms >= call->timeout_ms / share) {
+        if (now_ms() - begin_ms >= (is_launched(call) ? call->timeout_ms / LAUNCHED_SHARE : not_launched_ms)) {
             errno = reason;
             return -1;
         }

@@ -28,8 +28,8 @@ enum {
     STATUS_TIMEOUT_S = 2,
     MARGIN_MS = 3000, /* how long the stub waits beyond the timeout, which control enforces itself */
     /* A call keeps trying to connect to control for a part of its timeout, and these are the divisors. The call tries
-       for half of the timeout while `weft launch` holds its lock, and otherwise for a twelfth (2 s of 25 s). The short
-       wait covers a launch that has just begun, which takes its lock only once the Python interpreter has started. */
+       for half of the timeout while `weft launch` holds its lock. Otherwise only an ADD tries, for a twelfth (2 s of
+       25 s). That covers a launch that has just begun, which takes its lock only once Python has started. */
     LAUNCHED_SHARE = 2,
     NOT_LAUNCHED_SHARE = 12,
     RETRY_MS = 20,
