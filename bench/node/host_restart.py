@@ -85,7 +85,7 @@ def evaluate(gaps_ms: Rounds, durations_s: Rounds, denied: Rounds) -> Figures:
     figures = Figures()
     worse = list(map(max, gaps_ms["set"], gaps_ms["upgrade"], strict=True))
     text = "longest gap of an encrypted ping during weft set or an upgrade, the worse"
-    figures.median("host_restart_gap_ms", worse, text, at_most(200), "0 ms")
+    figures.median("host_restart_gap_ms", worse, text, at_most(100), "0 ms")
     both = [sum(each) for each in zip(denied["set"], denied["upgrade"], strict=True)]
     text = "DNS queries denied during weft set and an upgrade, in all rounds"
     figures.put("host_restart_denied_queries", sum(both), text, at_most(0), "0", rounds=both)
@@ -97,7 +97,8 @@ def evaluate(gaps_ms: Rounds, durations_s: Rounds, denied: Rounds) -> Figures:
     for name, what in commands.items():
         figures.median(f"host_{name}_gap_ms", gaps_ms[name], f"the gap during {what}", form="0 ms")
     for name, what in commands.items():
-        figures.median(f"host_{name}_s", durations_s[name], f"duration of {what}", form="0.0 s")
+        target = at_most(3) if name == "set" else None
+        figures.median(f"host_{name}_s", durations_s[name], f"duration of {what}", target, "0.0 s")
     return figures
 
 
