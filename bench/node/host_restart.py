@@ -129,7 +129,7 @@ def _measure(changed: Machine, command: str, other: Machine, address: str) -> tu
         *("ip", "netns", "exec", _CONTAINER, "ping", "-nD", "-i", str(_INTERVAL_S), address),
     )
     until_sync(replies, "the first reply")
-    predecessor = _main_pid(changed)
+    predecessors = _pids(changed)
     begun = time.monotonic()
     changed.shell(command)
     command_s = time.monotonic() - begun
@@ -137,16 +137,17 @@ def _measure(changed: Machine, command: str, other: Machine, address: str) -> tu
     until_sync(lambda: replies() >= enough, f"replies after {command}", poll_s=0.5)
     end_s = time.time()
     other.run("systemctl", "stop", "ping")
-    if _main_pid(changed) in (predecessor, 0):
-        raise WeftError(f"{command} has not replaced the node of weft.service")
+    if not predecessors.isdisjoint(_pids(changed)):
+        raise WeftError(f"{command} has not replaced control and the router")
     _check_encrypted(changed)
     silence = Silence()
     silence.add(file.read_text(encoding="utf-8"), end_s)
     return silence.longest_s * 1e3, command_s
 
 
-def _main_pid(host: Machine) -> int:
-    return int(host.run("systemctl", "show", "--value", "--property=MainPID", "weft"))
+def _pids(host: Machine) -> set[int]:
+    pids = json.loads(host.run("weft", "report"))["Pids"]
+    return {pids["Control"], pids["Router"]}
 
 
 def _check_encrypted(host: Machine) -> None:
