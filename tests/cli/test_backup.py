@@ -87,6 +87,7 @@ def test_a_backup_under_load_restores_a_single_host(tmp_path: Path) -> None:
 
 
 @pytest.mark.daily
+@pytest.mark.slow
 def test_a_restored_host_does_not_allocate_what_it_has_donated_since(tmp_path: Path) -> None:
     port, subnet = free_port(), "10.32.0.8/29"
     with MeshControlProcess(tmp_path, 2, port, *OPTIONS) as two, ThreadPoolExecutor() as pool:

@@ -87,6 +87,7 @@ def test_output_that_cannot_be_written(unbuffered: str) -> None:
     assert (done.returncode, done.stderr) == (1, "")
 
 
+@pytest.mark.slow
 def test_a_running_node_without_its_socket(tmp_path: Path) -> None:
     with RunLock(tmp_path / "router.sock"):
         done = weft("status", "--http-addr", str(tmp_path / "weave.sock"))
