@@ -253,8 +253,6 @@ def test_a_backup_restores_an_admin_on_other_hardware(site: BootedHosts) -> None
     one.run("weft", "launch", "--detach", METRICS)
     two.shell(one.run("weft", "invite"))
     containers = {host: attach(host) for host in (one, two)}
-    is_stored = f"grep -qF {two.address} /var/lib/weave/weft-data.db*"
-    until_sync(lambda: one.ask("sh", "-c", is_stored).returncode == 0, "the neighbour is stored")
     follow(one, page.commands(0))
     check_reachable(containers)
     archive = one.path(f"{HOME}/weft-backup.tar.gz")

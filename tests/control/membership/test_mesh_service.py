@@ -443,7 +443,7 @@ async def test_a_peer_that_does_not_resolve_ends_a_first_start_only(tmp_path: Pa
 async def test_stored_neighbours_are_dialled_when_configured_peers_are_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mesh_service, "_STORE_AFTER_S", 0.01)
+    monkeypatch.setattr(mesh_service, "_STORE_PAUSE_S", 0.01)
     async with _mesh(tmp_path) as mesh:
         one, two = await mesh.start(1), await mesh.start(2, 1)
         await until(lambda: one.to(two))

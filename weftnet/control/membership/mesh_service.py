@@ -67,7 +67,7 @@ FIRST_ATTEMPTS_S: Final = 4.0
 #: of the network then, and a peer that is down must not delay it.
 _REPEATED_ATTEMPTS_S: Final = 0.3
 _POLL_S: Final = 0.02
-_STORE_AFTER_S: Final = 2.0
+_STORE_PAUSE_S: Final = 2.0
 #: The variable that sets the ciphers to offer, for tests and comparisons. If it is unset, the node
 #: offers the ciphers that suit its CPU.
 CIPHERS_VARIABLE: Final = "WEFT_CIPHERS"
@@ -138,9 +138,10 @@ class MeshService:
         self.own_addresses = OwnAddresses(self.node, settings.bridge)
         #: None with ``--host``, since connections then use that source address whatever the routes.
         self._own_routes = None if self.node.host else OwnRoutes(self.node)
-        # Storing is debounced, since many connections are often established at the same time.
+        # The first neighbour is stored at once, so that a backup has a peer to dial. Further ones
+        # share a write, since many connections are often established at the same time.
         self._neighbours = Reconciler(
-            "store its neighbours", self._store_neighbours, debounce_s=_STORE_AFTER_S
+            "store its neighbours", self._store_neighbours, pause_s=_STORE_PAUSE_S
         )
         self._peer_views = PeerViews()
         self._warnings = MeshWarnings(self.node, settings, password.warnings)
