@@ -35,7 +35,6 @@ from weftnet.contract.ipc import (
     decode_for_router,
     encode,
 )
-from weftnet.control.membership import mesh_service
 from weftnet.control.membership.mesh_options import parse_subnets
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.password import Password
@@ -440,10 +439,7 @@ async def test_a_peer_that_does_not_resolve_ends_a_first_start_only(tmp_path: Pa
         assert one.store.peers() == both
 
 
-async def test_stored_neighbours_are_dialled_when_configured_peers_are_down(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(mesh_service, "_STORE_PAUSE_S", 0.01)
+async def test_stored_neighbours_are_dialled_when_configured_peers_are_down(tmp_path: Path) -> None:
     async with _mesh(tmp_path) as mesh:
         one, two = await mesh.start(1), await mesh.start(2, 1)
         await until(lambda: one.to(two))
