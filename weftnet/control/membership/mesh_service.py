@@ -138,11 +138,7 @@ class MeshService:
         self.own_addresses = OwnAddresses(self.node, settings.bridge)
         #: None with ``--host``, since connections then use that source address whatever the routes.
         self._own_routes = None if self.node.host else OwnRoutes(self.node)
-        # The first neighbour is stored at once, so that a backup has a peer to dial. Further ones
-        # share a write, since many connections are often established at the same time.
-        self._neighbours = Reconciler(
-            "store its neighbours", self._store_neighbours, pause_s=_STORE_PAUSE_S
-        )
+        self._neighbours = Reconciler("store its neighbours", self._store_neighbours)
         self._peer_views = PeerViews()
         self._warnings = MeshWarnings(self.node, settings, password.warnings)
         self.node.channel(NAMES, DnsRelay(self.node.peers, time.time))
@@ -216,6 +212,9 @@ class MeshService:
     async def _store_neighbours(self) -> None:
         """Store the neighbours' addresses, for a start at which no configured peer is reachable."""
         await run_in_thread(self._store.set_neighbours, self.node.cached_addresses())
+        # A peer announces its other addresses only after it has connected. The pause also lets the
+        # connections that are established meanwhile share one write.
+        await anyio.sleep(_STORE_PAUSE_S)
         if self.node.options.trusted_subnets:
             fallbacks = self.node.cached_fallbacks()
             await run_in_thread(self._store.set_peer_addresses, _FALLBACKS, fallbacks)
