@@ -62,6 +62,11 @@ class Churn:
                 await anyio.sleep(rng.uniform(0.5, 4.0))
                 await self._kill(rng.choice(self._lab.hosts), rng.choice(ROLES))
             self._over = True
+        # Hide last, since the node keeps an address while a container may route through it.
+        for host in self._lab.hosts:
+            self._gone(host.name)
+            async with client(host, 30.0) as asking:
+                await self._until_done(asking, "DELETE", "/expose", {})
 
     def tracebacks(self) -> str:
         """Return the log of each running node from its first traceback on."""
@@ -158,8 +163,6 @@ class Churn:
                 if rng.random() < 0.5:
                     self._gone(host.name)
                     await self._until_done(asking, "DELETE", "/expose", {})
-            self._gone(host.name)
-            await self._until_done(asking, "DELETE", "/expose", {})
 
     async def _until_done(
         self, asking: httpx.AsyncClient, method: str, path: str, query: dict[str, str]
