@@ -146,11 +146,12 @@ def build_app(observe: Observe, services: Services, named: Sequence[TcpAddr] = (
     """
     commands = services.commands
     bridge = None if services.host is None else services.host.addresses
+    references = None if services.containers is None else services.containers.networks
     return _application(
         [
             *ipam_routes.routes(services.ipam, services.tracker, bridge),
             *attach_routes.routes(services.containers),
-            *host_routes.routes(bridge),
+            *host_routes.routes(bridge, references),
             *names_routes.routes(services.names),
             *network_routes.routes(observe, services.networks),
             *member_routes.routes(observe, services.members),

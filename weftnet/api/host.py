@@ -4,7 +4,8 @@
     DELETE /expose/{ip}/{len}                  hide it; 204, also if it was not exposed
     POST   /expose   addr=SPEC… skipNAT=true fqdn=NAME   allocate and expose; ``a.b.c.d/len …``
     POST   /expose   addr=SPEC… outboundOnly=true        the same, for a closed gateway
-    DELETE /expose   addr=SPEC…                hide and release; returns what was hidden
+    POST   /expose   network=NAME…                       the same, in named networks
+    DELETE /expose   addr=SPEC… or network=NAME…         hide and release; returns what was hidden
     GET    /expose                             JSON list of what is exposed
 
 An address may be IPv4 or IPv6. An IPv4 address of the allocation range also implies the IPv6
@@ -23,7 +24,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Final
 
 from starlette.requests import Request
@@ -37,20 +38,21 @@ from weftnet.api.views.printable import json_bytes
 from weftnet.base.errors import ConfigError
 from weftnet.base.go.booleans import parse_bool
 from weftnet.base.ip import Family, Interface
+from weftnet.containers.local_networks import NetworkReferences
 from weftnet.host.address_spec import Access, parse_cidr, parse_specs
 from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.ipam.address import AddressError, Cidr
 
 _JSON: Final = "application/json"
-_FIELDS: Final = ("addr", "skipNAT", "outboundOnly", "fqdn")
+_FIELDS: Final = ("addr", "network", "skipNAT", "outboundOnly", "fqdn")
 _CLIENT_GONE: Final = 499
 
 
-def routes(addresses: BridgeAddresses | None) -> list[Route]:
+def routes(addresses: BridgeAddresses | None, networks: NetworkReferences | None) -> list[Route]:
     """Return the routes. Without ``addresses`` there are none, and the paths respond with 404."""
     if addresses is None:
         return []
-    handlers = _Handlers(addresses)
+    handlers = _Handlers(addresses, networks)
     return [
         route("/expose/{ip}/{length}", handlers.expose_address, "POST"),
         route("/expose/{ip}/{length}", handlers.hide_address, "DELETE"),
@@ -63,8 +65,8 @@ def routes(addresses: BridgeAddresses | None) -> list[Route]:
 class _Handlers:
     """The handlers of the routes, one method each."""
 
-    def __init__(self, addresses: BridgeAddresses) -> None:
-        self._addresses = addresses
+    def __init__(self, addresses: BridgeAddresses, networks: NetworkReferences | None) -> None:
+        self._addresses, self._networks = addresses, networks
 
     async def expose_address(self, request: Request) -> Response:
         """Expose the address in the path, without recording it in IPAM."""
@@ -79,18 +81,23 @@ class _Handlers:
         return Response(status_code=204)
 
     async def expose(self, request: Request) -> Response:
-        """Allocate addresses by their SPECs and expose them."""
+        """Allocate addresses by their SPECs or networks, and expose them."""
         form = await _form(request)
-        specs = parse_specs(form.addresses)
         done: list[Interface] | None = None
-        with caller_of(request).while_present():
-            done = await self._addresses.expose(specs, form.access)
+        chosen = self._named().exposing(form.networks) if form.networks else nullcontext(form.specs)
+        async with chosen as specs:
+            with caller_of(request).while_present():
+                done = await self._addresses.expose(specs, form.access)
         return Response(status_code=_CLIENT_GONE) if done is None else _addresses(request, done)
 
     async def hide(self, request: Request) -> Response:
-        """Hide addresses by their SPECs, and release them."""
+        """Hide addresses by their SPECs or networks, and release them."""
         form = await _form(request)
-        return _addresses(request, await self._addresses.hide(parse_specs(form.addresses)))
+        specs = self._named().specs_of(form.networks) if form.networks else form.specs
+        hidden = await self._addresses.hide(specs)
+        if self._networks is not None:
+            await self._networks.drop_hidden()
+        return _addresses(request, hidden)
 
     async def exposed(self, _: Request) -> Response:
         """Return the exposed addresses."""
@@ -101,23 +108,33 @@ class _Handlers:
         ]
         return Response(json_bytes(found, indent=4), media_type=_JSON)
 
+    def _named(self) -> NetworkReferences:
+        if self._networks is None:
+            raise ConfigError("--network: this node has no named networks; give an address instead")
+        return self._networks
+
 
 class _Form:
     """The fields of a request's body and query."""
 
     def __init__(self, fields: Iterable[tuple[str, str]]) -> None:
-        self.addresses: list[str] = []
+        values: dict[str, list[str]] = {"addr": [], "network": []}
         flags: set[str] = set()
         for name, value in fields:
             if name not in _FIELDS:
                 raise FormError(f"unknown field {name!r}; known here: {', '.join(_FIELDS)}")
-            if name == "addr":
-                self.addresses.append(value.strip())
+            if name in values:
+                values[name].append(value.strip())
             elif name != "fqdn" and _flag(name, value):
                 flags.add(name)
         if len(flags) > 1:
             raise FormError("skipNAT and outboundOnly cannot be combined")
-        self.access = Access.of("outboundOnly" not in flags, "skipNAT" not in flags)
+        if all(values.values()):
+            raise FormError("give addresses or networks, but not both")
+        self.specs, self.networks = parse_specs(values["addr"]), values["network"]
+        access = Access.of("outboundOnly" not in flags, "skipNAT" not in flags)
+        # A network is opened to the host alone: a new address in it is a closed gateway.
+        self.access = None if self.networks and not flags else access
 
 
 def _flag(name: str, value: str) -> bool:

@@ -2,10 +2,10 @@
 
 A named network is a subnet of the overlay that has the same name on all hosts. A host keeps such a
 network as long as some *user* of :class:`NetworkService` holds a reference to it. To *acquire* a
-network is to take a reference. The users here are ``attach``, ``cni`` and ``podman``, and each
-holds at most one reference to a network. The user ``attach`` takes and drops its references
-according to the records of attachments. The host therefore keeps a network while any container is
-on it, however that container was attached.
+network is to take a reference. The users here are ``attach``, ``cni``, ``podman`` and ``expose``,
+and each holds at most one reference to a network. The user ``attach`` takes and drops its
+references according to the records of attachments. The host therefore keeps a network while any
+container is on it, however that container was attached.
 
 Ref: docs/protocol/attachments.md#named-networks.
 """
@@ -40,6 +40,7 @@ from weftnet.networks.service import NetworkService
 ATTACH: Final = "attach"
 CNI: Final = "cni"
 PODMAN: Final = "podman"
+EXPOSE: Final = "expose"
 _PAUSE_S: Final = 0.2
 _JOIN_S: Final = 5.0
 _ID_SHOWN_LEN: Final = 12
@@ -71,6 +72,7 @@ class NetworkReferences:
         self.join = on_bridge.join
         self.bridge = on_bridge.own
         self._joined = on_bridge.networks
+        self._exposed = on_bridge.routed[on_bridge.own]
         self.mapping = attachments.allocations.mapping
         self.before_removal: list[Callable[[str], Awaitable[None]]] = []
         self.after_removal: list[Callable[[str], Awaitable[None]]] = []
@@ -162,8 +164,10 @@ class NetworkReferences:
         """Drop the references of ``weft attach``, CNI and podman; an unknown name is no error.
 
         Raises:
-            ConfigError: containers of this host are on the network, or podman still has it.
+            ConfigError: the host or its containers are on the network, or podman still has it.
         """
+        if EXPOSE in self.service.users().get(name, ()):
+            raise ConfigError(f"this host is exposed there; run 'weft hide --network {name}' first")
         for check in self.before_removal:
             await check(name)
         async with self._locks.hold(name):
@@ -180,6 +184,34 @@ class NetworkReferences:
                 await self.service.drop(name, user)
         for notify in self.after_removal:
             await notify(name)
+
+    # --- weft expose -----------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def exposing(self, names: Sequence[str]) -> AsyncIterator[list[AddressSpec]]:
+        """Acquire existing networks, and yield the specs with which to expose the host in them.
+
+        The host needs a network to translate its custom subnet, and to let its frames pass.
+
+        Raises:
+            ConfigError: no host has such a network, or this host cannot get it.
+        """
+        try:
+            with ExitStack() as pins:
+                for name in (each for each in names if each != DEFAULT_NETWORK):
+                    pins.enter_context(self.pinned(name))
+                    if (await self.service.find(name)).isolated:
+                        await self.acquire(NetworkRequest(name), EXPOSE)
+                yield self.specs_of(names)
+        finally:
+            await self.drop_hidden()
+
+    async def drop_hidden(self) -> None:
+        """Drop the networks in which the host is no longer exposed. Raises ConfigError."""
+        for name in [name for name, users in self.service.users().items() if EXPOSE in users]:
+            subnets = {each.subnet for each in self.service.named(name)}
+            if not self._pins[name] and subnets.isdisjoint(self.subnets_of(self._exposed)):
+                await self.service.drop(name, EXPOSE)
 
     # --- weft attach -----------------------------------------------------------------------------
 

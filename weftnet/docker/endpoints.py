@@ -348,9 +348,9 @@ class Endpoints:
         ip_range = IPv4Network(settings.ip_range) if settings.ip_range else None
         first, is_fallback = record.addresses[0], False
         if named is not None and named.isolated:
-            if named.internal:
-                return Setup()
             host = await self._on_bridge.join(named, ip_range)
+            if named.internal:  # The host reaches the container, but is not its gateway.
+                return Setup()
         else:  # on a network that is not isolated, each host may have its own gateway
             texts = (*settings.gateways, *settings.gateways6)
             given = (self._plan.ring_address(ip_interface(each)) for each in texts)

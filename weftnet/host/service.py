@@ -663,7 +663,8 @@ def make_host(
     unknown = [
         IPv4Interface((each.addr, each.prefix_len))
         for each in ring_addresses_on_bridge(options.bridge, plan, universe)
-        if not universe.contains(each.addr) and not (is_same_range and records.ident_at(each.addr))
+        if not universe.contains(ipam.ring_address(IPv4Address(each.addr)))
+        and not (is_same_range and records.ident_at(each.addr))
     ]
     return HostService(
         settings, ipam, unknown, state, read_use=read_use, announce_to_peers=announce_to_peers

@@ -77,8 +77,8 @@ class NetworkService:
     """The networks that the node ``name`` knows. Use it only from the event loop's thread.
 
     The host has a network as long as a *user* holds a reference to it. The users are ``docker:ID``,
-    ``podman``, ``cni`` and ``attach``. Without a ``node``, the service neither sends nor stores
-    anything, and :meth:`run` need not be called.
+    ``podman``, ``cni``, ``attach`` and ``expose``. Without a ``node``, the service neither sends
+    nor stores anything, and :meth:`run` need not be called.
 
     Raises:
         ConfigError: the stored networks cannot be read.
@@ -190,6 +190,14 @@ class NetworkService:
     def get(self, name: str) -> NamedNetwork | None:
         """Return this host's network with this name, or else the winner; None if there is none."""
         return self._core.get(name)
+
+    async def find(self, name: str) -> NamedNetwork:
+        """Return a network as :meth:`get` does, after asking the peers. Raises ConfigError."""
+        if self.get(name) is None and self._node is not None:
+            await self._catch_up(self._node)
+        if (network := self.get(name)) is None:
+            raise ConfigError(f"no host has a network {name[:64]!r}; 'weft network ls' lists them")
+        return network
 
     def named(self, name: str) -> list[NamedNetwork]:
         """List this host's networks with this name, even losers; if it has none, the winner."""

@@ -31,7 +31,11 @@ net:default for one in the default subnet. Without ADDRESS, net:default is used.
 IPv6, the host gets an IPv4 and an IPv6 address, and ADDRESS may be of either family. Running the
 command again changes nothing.
 
+With --network, the host reaches the containers of that network on all hosts. Other machines get no
+way in through it.
+
 Examples:
+  weft expose --network shop
   weft expose
   weft expose 10.2.1.132/24 net:10.2.2.0/24
   weft expose --without-masquerade
@@ -44,6 +48,7 @@ An address that this host's containers use as their gateway stays, but other mac
 reach containers through it. Prints the addresses, and never waits for peers.
 
 Examples:
+  weft hide --network shop
   weft hide
   weft hide 10.2.1.132/24 net:10.2.2.0/24
 """
@@ -51,12 +56,17 @@ Examples:
 _Addresses = Annotated[
     list[str] | None, typer.Argument(metavar="[ADDRESS]...", show_default="net:default")
 ]
+_Networks = Annotated[
+    list[str] | None,
+    typer.Option("--network", metavar="NAME", help="Name of a network. Repeatable."),
+]
 
 
 @app.command(help=_EXPOSE, context_settings={"help_option_names": ["--help"]})
 def expose(
     addresses: _Addresses = None,
     *,
+    networks: _Networks = None,
     without_masquerade: Annotated[
         bool,
         typer.Option(
@@ -87,7 +97,7 @@ def expose(
     from weftnet.cli.commands.names import DnsDisabledError, check_domain
     from weftnet.ipam.idents import EXPOSE_IDENT
 
-    form = _form("expose", addresses)
+    form = _form("expose", addresses or [], networks or [])
     if outbound_only and without_masquerade:
         raise ConfigError("expose: --outbound-only and --without-masquerade cannot be combined")
     if outbound_only:
@@ -112,28 +122,31 @@ def expose(
 def hide(
     addresses: _Addresses = None,
     *,
+    networks: _Networks = None,
     as_json: opt.AsJson = False,
     http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
     """Undo expose."""
     from weftnet.cli.commands.names import remove_host_names
 
-    response = client.call(http_addr, "DELETE", "/expose", _form("hide", addresses))
+    form = _form("hide", addresses or [], networks or [])
+    response = client.call(http_addr, "DELETE", "/expose", form)
     for cidr in response.split():
         remove_host_names(http_addr, cidr.partition("/")[0])
     _print(response, as_json=as_json)
 
 
-def _form(command: str, addresses: list[str] | None) -> list[tuple[str, str]]:
-    """Return the addresses as form fields. Raises ConfigError if an address is invalid."""
-    for word in addresses or ():
-        if not ADDRESS.fullmatch(word):
+def _form(command: str, addresses: list[str], networks: list[str]) -> list[tuple[str, str]]:
+    """Return the arguments as form fields. Raises ConfigError if an address is invalid."""
+    for word in addresses:
+        name = word.removeprefix("net:")
+        if word != "net:default" and not ADDRESS.fullmatch(name):
             raise ConfigError(
-                f'{command}: "{word}" is not an address, such as 10.2.1.1/24; weft {command} is '
-                "for this host, weft attach and weft detach are for containers"
+                f'{command}: "{word}" is not an address, such as 10.2.1.1/24; for a network, run '
+                f"'weft {command} --network {name}'; for a container, use weft attach or detach"
             )
-    parse_specs(addresses or [])
-    return [("addr", address) for address in addresses or []]
+    parse_specs(addresses)
+    return [("addr", each) for each in addresses] + [("network", each) for each in networks]
 
 
 def _print(response: str, *, as_json: bool) -> None:

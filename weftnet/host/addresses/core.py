@@ -161,7 +161,7 @@ class AddressCore:
 
     # Requests ------------------------------------------------------------------------------------
 
-    async def expose(self, specs: Iterable[AddressSpec], access: Access) -> list[Interface]:
+    async def expose(self, specs: Iterable[AddressSpec], access: Access | None) -> list[Interface]:
         """Record and expose an address for each of ``specs``; return them in all families."""
         done: list[Interface] = []
         for spec in specs:

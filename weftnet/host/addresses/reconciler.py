@@ -123,7 +123,7 @@ class BridgeAddresses:
     # Requests ------------------------------------------------------------------------------------
 
     async def expose(
-        self, specs: Iterable[AddressSpec], access: Access = Access.MASQUERADED
+        self, specs: Iterable[AddressSpec], access: Access | None = Access.MASQUERADED
     ) -> list[Interface]:
         """Expose an address for each of ``specs``; wait for allocation if necessary."""
         async with self._granting(self.own):
