@@ -28,6 +28,7 @@ from weftnet.api.views import metrics, report, status
 from weftnet.api.views.printable import json_text
 from weftnet.base.address_plan import IPV4_ONLY
 from weftnet.containers.liveness.service import ContainerLiveness
+from weftnet.contract.networks import NetworkEndpoint
 from weftnet.control.names import watch_unmanaged
 from weftnet.host.files import HostFiles
 from weftnet.mesh.newcomers import never_recursive
@@ -64,6 +65,9 @@ class Containers:
 
     def names_of(self, ident: str) -> Iterable[str]:
         return self.named.get(ident, ())
+
+    def endpoints(self, *_: object) -> list[NetworkEndpoint]:
+        return []
 
     def announce(self, *_: object) -> dict[tuple[str, int], str]:
         return {}
@@ -122,7 +126,7 @@ async def served(
         transport = httpx.ASGITransport(app)
         async with anyio.create_task_group() as tasks:
             await tasks.start(names.run)
-            names.learning.end()
+            names.end_learning()
             async with httpx.AsyncClient(
                 transport=transport, base_url="http://127.0.0.1"
             ) as client:

@@ -89,7 +89,7 @@ def dns_query(data: bytes) -> None:
     for table, first in zip(tables, (0x0A200000, MAPPED), strict=True):
         names = [Name("web.weave.local.", int(PEERS[1]), "c", first + at) for at in range(60)]
         table.merge([(name, NEW) for name in names], NOW)
-    responder = Responder(tables, DOMAIN, 1, random.Random(1))
+    responder = Responder(Directory(tables, Domain()), 1, random.Random(1))
     for tcp in (False, True):
         reply = responder.respond(data, tcp=tcp)
         if reply:

@@ -46,7 +46,9 @@ def tables(names: dict[str, list[str]], origin: int = int(ONE)) -> list[NameTabl
 
 
 def responder(names: dict[str, list[str]] = ADDRESSES, *, prefer_local: bool = False) -> Responder:
-    return Responder(tables(names), DOMAIN, 1, random.Random(1), prefer_local=prefer_local)
+    return Responder(
+        Directory(tables(names), Domain()), 1, random.Random(1), prefer_local=prefer_local
+    )
 
 
 def ask(

@@ -19,12 +19,14 @@ import pytest
 
 from tests.containers.wires import new_netns
 from tests.nameserver.probe import ANSWERED, DROPPED, outcome
-from tests.nameserver.responders import DOMAIN, scoped, tables
+from tests.nameserver.responders import scoped, tables
 from tests.waiting import until
 from weftnet.base.errors import PlatformError
 from weftnet.linux import link_requests as req
 from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.nameserver.clients import Clients
+from weftnet.nameserver.directory import Directory
+from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.embedded import (
     DOCKERS,
     DockersResolver,
@@ -65,7 +67,7 @@ def embedded(netns, server=DOCKERS):
 @BOTH
 async def test_our_names_come_first_for_as_long_as_the_server_lasts(netns, transport):
     names = tables({"db": ["172.18.0.2"], "near": ["172.18.0.3"]})
-    local = Responder(names, DOMAIN, 1, random.Random(1))
+    local = Responder(Directory(names, Domain()), 1, random.Random(1))
     with netns.run(
         lambda: DnsServer((DOCKERS, 53), lambda _: local, None, Clients(1024))
     ) as dockers:
@@ -86,7 +88,7 @@ async def test_our_names_come_first_for_as_long_as_the_server_lasts(netns, trans
 async def test_a_client_may_get_the_source_port_of_a_forwarded_query(netns, server):
     """That query's conntrack entry outlives its socket, and must not lead to the runtime."""
     names = tables({"db": ["172.18.0.2"], "near": ["172.18.0.3"]})
-    local = Responder(names, DOMAIN, 1, random.Random(1))
+    local = Responder(Directory(names, Domain()), 1, random.Random(1))
 
     class Aardvark:
         async def forward(self, query, *_, **__):
@@ -112,7 +114,7 @@ async def test_a_client_may_get_the_source_port_of_a_forwarded_query(netns, serv
 @pytest.mark.parametrize("server", [DOCKERS, "10.88.0.1", "fd88::1"])
 async def test_queries_are_dropped_for_a_while_after_the_server(netns, server, monkeypatch):
     monkeypatch.setattr("weftnet.nameserver.embedded._DROP_S", 2)
-    local = Responder(tables({"near": ["172.18.0.3"]}), DOMAIN, 1, random.Random(1))
+    local = Responder(Directory(tables({"near": ["172.18.0.3"]}), Domain()), 1, random.Random(1))
 
     async def has(expected, *, tcp=False):
         query = partial(outcome, server, "near", tcp=tcp)

@@ -12,13 +12,15 @@ import dns.rcode
 import msgspec
 import pytest
 
-from tests.nameserver.responders import DOMAIN, addresses, ask, responder, scoped, tables
+from tests.nameserver.responders import addresses, ask, responder, scoped, tables
 from tests.nameserver.world import NOW, ONE, TWO, US, Clock, SimulatedDnsPeer
 from weftnet.base.names import PeerName
 from weftnet.mesh.gossip.dns_wire import NEW, Name, State, parse_address
 from weftnet.nameserver import catch_up
 from weftnet.nameserver.catch_up import BATCH, PAUSE_S
 from weftnet.nameserver.channel import EARLY_S
+from weftnet.nameserver.directory import Directory
+from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.registry import OwnedNames, Row
 from weftnet.nameserver.resolvers import parse
 from weftnet.nameserver.responder import Responder
@@ -67,7 +69,7 @@ def test_many_addresses_are_truncated_by_their_own_length():
 
 def test_a_change_of_the_ipv6_table_ends_cached_responses():
     both = tables(NAMES)
-    ours = Responder(both, DOMAIN, 1, random.Random(1))
+    ours = Responder(Directory(both, Domain()), 1, random.Random(1))
     query = dns.message.make_query("both", "AAAA").to_wire()
     assert ours.respond(query) == ours.cached(query)
     both[1].forget({int(ONE)})
@@ -76,7 +78,7 @@ def test_a_change_of_the_ipv6_table_ends_cached_responses():
 
 def test_reverse_names():
     networks = [ip_network("10.32.0.0/12"), ip_network("fd00:32::a20:0/108")]
-    ours = Responder(tables(NAMES), DOMAIN, 1, random.Random(1), networks=networks)
+    ours = Responder(Directory(tables(NAMES), Domain()), 1, random.Random(1), networks=networks)
     for name in (reverse(MAPPED), reverse(MAPPED).upper()):
         assert str(ask(ours, name, "PTR").answer[0][0]) == "both.weave.local."
     assert ask(ours, reverse("fd00:32::a20:2"), "PTR").rcode() == dns.rcode.NXDOMAIN

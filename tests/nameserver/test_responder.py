@@ -17,8 +17,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.golden import load
-from tests.nameserver.responders import ADDRESSES, DOMAIN, addresses, ask, responder, scoped, tables
+from tests.nameserver.responders import ADDRESSES, addresses, ask, responder, scoped, tables
 from tests.nameserver.world import ONE
+from weftnet.nameserver.directory import Directory
+from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.responder import (
     DATAGRAM_LEN_MAX,
     Responder,
@@ -101,7 +103,7 @@ def test_addresses_of_this_host_come_first_if_asked_for() -> None:
     known = tables({"web": theirs})
     for address in ours:
         known[0].add("web.weave.local.", "c", int(IPv4Address(address)))
-    served = Responder(known, DOMAIN, 1, random.Random(1), prefer_local=True)
+    served = Responder(Directory(known, Domain()), 1, random.Random(1), prefer_local=True)
     query = dns.message.make_query("web.weave.local.", "A").to_wire()
     orders = set()
     for _ in range(6):
@@ -116,7 +118,7 @@ def test_addresses_of_this_host_come_first_if_asked_for() -> None:
 
 def test_a_table_change_flushes_the_cache() -> None:
     known = tables({"web": ["10.32.0.1"]})
-    served = Responder(known, DOMAIN, 1, random.Random(1))
+    served = Responder(Directory(known, Domain()), 1, random.Random(1))
     query = dns.message.make_query("web.weave.local.", "A").to_wire()
     served.respond(query)
     assert served.cached(query) is not None
@@ -200,7 +202,7 @@ def test_an_error_response_to_any_question_parses(labels, rest):
 
 def test_a_name_with_names_below_it_exists():
     known = tables({"db.prod": ["10.32.0.1"]})
-    ours = Responder(known, DOMAIN, 1, random.Random(1))
+    ours = Responder(Directory(known, Domain()), 1, random.Random(1))
     for name in ("weave.local.", "Prod.weave.local.", "prod."):
         found = ask(ours, name)
         assert (found.rcode(), found.answer) == (dns.rcode.NOERROR, [])
@@ -213,7 +215,7 @@ def test_a_name_with_names_below_it_exists():
 
 def test_reverse_queries_for_unused_addresses_of_the_range_stay_here():
     networks = [ip_network("10.32.0.0/12")]
-    ours = Responder(tables({}), DOMAIN, 1, random.Random(1), networks=networks)
+    ours = Responder(Directory(tables({}), Domain()), 1, random.Random(1), networks=networks)
     assert ask(ours, "255.255.47.10.in-addr.arpa.", "PTR").rcode() == dns.rcode.NXDOMAIN
     assert ours.respond(dns.message.make_query("0.0.48.10.in-addr.arpa.", "PTR").to_wire()) is None
 

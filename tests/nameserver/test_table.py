@@ -158,12 +158,31 @@ def test_the_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         many = [(WEB._replace(origin=int(origin), addr=at), State(0, 0)) for at in range(5)]
         ours.receive(*many)
     assert ours.table.origins() == {int(ONE): 3, int(TWO): 2}
+    with pytest.raises(ConfigError, match="this network has 5, and the limit is 5"):
+        ours.channel.add("web.weave.local.", "c", 1)
     known = (WEB._replace(addr=0), State(1, NOW))
     assert ours.receive(known) == [known]  # what is known still changes
-    with pytest.raises(ConfigError, match="no more fit"):
-        ours.channel.add("web.weave.local.", "c", 1)
+    ours.channel.add("web.weave.local.", "c", 1)
+    assert len(ours.table) == ours.table.living() == 5
     with pytest.raises(ConfigError, match="a name has letters"):
         NameTable(1).add("a b.weave.local.", "c", 1)
+
+
+def test_names_that_have_ended_leave_room_on_every_router(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "ORIGIN_MAX", 3)
+    ours, theirs = NameTable(1), NameTable(2)
+    for number in range(20):
+        name = ours.add(f"job{number}.weave.local.", "c", 1)
+        assert not theirs.merge(ours.entries(), NOW).refused
+        assert theirs.lookup(name.hostname) == [name]
+        ours.remove(name, NOW)
+        theirs.merge(ours.entries(), NOW)
+        assert not ours.merge(theirs.entries(), NOW).all  # no tombstone comes back
+        assert max(len(ours), len(theirs)) <= 3
+    for number in range(3):
+        ours.add(f"web{number}.weave.local.", "c", 1)
+    with pytest.raises(ConfigError, match="this host has 3, and the limit is 3"):
+        ours.add("late.weave.local.", "c", 1)
 
 
 def test_the_messages_of_a_table_cover_all_entries() -> None:

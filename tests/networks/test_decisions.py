@@ -334,7 +334,10 @@ def test_one_container_name_on_two_hosts_is_one_warning_unless_both_are_replicas
 
     found = warnings(both, [replace(each, **other) for each in both])
     assert len(found) == count
-    assert all('"wiki-db-1" runs on host1, host2' in each and "scale: 0" in each for each in found)
+    for each in found:
+        assert '"wiki-db-1" on host2 is an unused copy' in each
+        assert "lead to the container on host1" in each
+        assert "scale: 0" in each
     second.host.mesh.overlay_silent(next(iter(second.host.added)), silent=True)
     assert not warnings(both, both)  # the first host has just failed
     second.host.mesh.overlay_silent(next(iter(second.host.added)), silent=False)

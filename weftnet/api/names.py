@@ -2,6 +2,7 @@
 
     PUT    /name/{container}/{ip}    fqdn=NAME check-alive=true   one name at one address; 204
     PUT    /name/{container}         fqdn=NAME…                   the names of an attached container
+    POST   /name/{container}/claim                                make a copy the holder; 204
     DELETE /name[/{container}[/{ip}]]   fqdn=NAME                 all names that match; 204
     GET    /name    family=ipv6|both              JSON list of entries, including deleted entries
     GET    /domain, /dns-address, /dns-address-port
@@ -9,7 +10,7 @@
 
 A name outside the node's domain is ignored, but the status is still 204. The status 503 means that
 the DNS server has no address that containers can use, or that a disk write failed.
-``PUT /name/{container}`` and ``GET /dns-args`` do not exist in Weave Net.
+``PUT /name/{container}``, ``POST …/claim`` and ``GET /dns-args`` do not exist in Weave Net.
 
 Ref: docs/reference/http-api.md#dns, vectors ``http_api_samples.json``.
 """
@@ -48,6 +49,7 @@ def routes(names: NameService | None) -> list[Route]:
     return [
         route("/name/{container}/{ip}", handlers.add, "PUT"),
         route("/name/{container}", handlers.name_container, "PUT"),
+        route("/name/{container}/claim", handlers.claim, "POST"),
         route("/name/{container}/{ip}", handlers.remove, "DELETE"),
         route("/name/{container}", handlers.remove, "DELETE"),
         route("/name", handlers.remove, "DELETE"),
@@ -88,6 +90,11 @@ class _Handlers:
         remarks = self._names.local.remarks(container, names) if _REMARKS in fields else ()
         text = "".join(f"{printable(line)}\n" for line in remarks)
         return PlainTextResponse(text) if text else Response(status_code=204)
+
+    async def claim(self, request: Request) -> Response:
+        """Make a container the holder of its names."""
+        await self._names.local.claim(request.path_params["container"])
+        return Response(status_code=204)
 
     async def remove(self, request: Request) -> Response:
         """Remove the names that match path and query."""

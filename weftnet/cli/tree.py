@@ -50,7 +50,9 @@ COMMANDS: Final = {
     **dict.fromkeys(("ps", "network"), ("networks", _CONTAINERS)),
     **dict.fromkeys(("attach-bridge", "bridge-type"), ("attach", _CONTAINERS)),
     **dict.fromkeys(("prime", "rmpeer"), ("ipam", _ADDRESSES)),
-    **dict.fromkeys(("dns-add", "dns-remove", "dns-lookup", "dns-args"), ("names", _DNS)),
+    **dict.fromkeys(
+        ("dns-add", "dns-remove", "dns-claim", "dns-lookup", "dns-args"), ("names", _DNS)
+    ),
     **dict.fromkeys(("expose", "hide"), ("host", _HOST)),
     "setup-cni": ("cni", _HOST),
     "ping": ("ping", _DIAGNOSIS),

@@ -95,6 +95,10 @@ class NetworkEndpoint(msgspec.Struct, frozen=True):
     names by which other containers of the network find this container, in lower case and without a
     final dot. ``unique`` is true if the runtime allows the label only once on its host, and the
     container is not a replica. ``mac`` is "" for a container of a release before 0.7.0.
+
+    ``ready`` is false while the container is starting, unhealthy, paused or stopping. ``ceded`` are
+    the names that it leaves to a copy on another host, and ``term`` decides between two copies; see
+    :mod:`weftnet.nameserver.holders`.
     """
 
     network: str
@@ -104,3 +108,15 @@ class NetworkEndpoint(msgspec.Struct, frozen=True):
     names: tuple[str, ...] = ()
     unique: bool = False
     mac: str = ""
+    ready: bool = True
+    term: int | None = None
+    ceded: tuple[str, ...] = ()
+
+    @property
+    def is_unused(self) -> bool:
+        """True for a copy that has ceded its names. Without a term, its host has yet to decide."""
+        return bool(self.ceded) and self.term is not None
+
+    def rank(self, origin: int) -> tuple[int, ...]:
+        """Return the key by which the greatest copy holds the names; ``origin`` is its peer."""
+        return self.term is not None, self.term or 0, self.unique, -origin

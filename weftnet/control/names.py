@@ -25,7 +25,7 @@ from weftnet.containers.liveness.sources import RUNTIME_ID, runtime_state, runti
 from weftnet.containers.records import Attachment, Key
 from weftnet.containers.runtimes.description import fetch_hostnames
 from weftnet.containers.service import ContainerService
-from weftnet.contract.networks import PODMAN_DOMAIN
+from weftnet.contract.networks import PODMAN_DOMAIN, NetworkEndpoint
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.docker.endpoints import is_endpoint
 from weftnet.host.files import HostFiles
@@ -89,17 +89,13 @@ class Containers:
                     known.addresses | addresses,
                     known.unreachable.union(() if is_connected else addresses),
                     known.is_connected or is_connected,
+                    known.since_s or record.made_at_s,
                 )
         return found
 
-    def announce(self, idents: Idents, names: ShortNames) -> dict[tuple[str, int], str]:
-        """Announce the names and addresses of the containers' interfaces that are connected.
-
-        Return a map from container and address to the network's name, for isolated networks only.
-        """
-        if (networks := self._scopes.networks) is None:
-            return {}
-        endpoints, isolated = [], {}
+    def endpoints(self, idents: Idents, names: ShortNames) -> list[NetworkEndpoint]:
+        """Return the endpoints of the containers' interfaces that are connected, with names."""
+        endpoints = []
         for record in self._records(idents):
             if record.bridge != self._bridge or not record.mac or not self._is_connected(record):
                 continue
@@ -107,18 +103,31 @@ class Containers:
                 # After weft dns-add or dns-remove, the addresses of one interface may have
                 # different names, so group the addresses by their names.
                 by_names: dict[tuple[str, ...], list[Interface]] = {}
-                network = networks.get(endpoint.network)
                 for address in endpoint.addresses:
                     key = record.container, int(address)
                     by_names.setdefault(tuple(filter(None, names.get(key, ()))), []).append(address)
-                    if network is not None and network.isolated:
-                        isolated[key] = network.name
                 endpoints += [
                     replace(endpoint, names=each, addresses=tuple(addresses))
                     for each, addresses in by_names.items()
                 ]
+        return endpoints
+
+    def announce(
+        self, idents: Idents, endpoints: list[NetworkEndpoint]
+    ) -> dict[tuple[str, int], str]:
+        """Announce the endpoints of the containers ``idents``.
+
+        Return a map from container and address to the network's name, for isolated networks only.
+        """
+        if (networks := self._scopes.networks) is None:
+            return {}
         networks.set_endpoints(endpoints, idents)
-        return isolated
+        return {
+            (each.container, int(address)): each.network
+            for each in endpoints
+            if (network := networks.get(each.network)) is not None and network.isolated
+            for address in each.addresses
+        }
 
     def names_of(self, ident: str) -> tuple[str, ...]:
         """Return an attached container's names, from its CNI record, its pod or its runtime."""
@@ -184,7 +193,10 @@ def make_names(
         for path in {record.netns for record in containers.stored}:
             with suppress(WeftError), files.netns(path) as netns:
                 stop_dropping(netns)
-        announce = partial(host.announce, names={})
+
+        def announce(idents: Idents) -> None:
+            host.announce(idents, host.endpoints(idents, {}))
+
         _follow_containers(containers, announce)
         if scopes.networks is not None:
             scopes.networks.changed.connect(partial(announce, None))
@@ -196,6 +208,7 @@ def make_names(
         settings, mesh.node, NameStore(state), host, scopes, files, has_path, has_successor
     )
     mesh.signals.topology_changed.connect(lambda _: names.topology_changed())
+    mesh.data_plane.path_reported.connect(lambda _: names.paths_changed())
     mesh.signals.peer_timed_out.connect(names.peer_timed_out)
     mesh.signals.directory_changed.connect(names.directory_changed)
     _follow_containers(containers, names.containers_changed)
@@ -233,7 +246,7 @@ async def learn_names(
             await changed.wait()
     if networks is not None:
         await networks.fetch_records()
-    names.learning.end()
+    names.end_learning()
 
 
 def prepare_handover(options: ControlOptions) -> None:

@@ -28,11 +28,13 @@ from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Trigger
 from weftnet.containers.liveness.core import Observation, WatchRule
 from weftnet.containers.liveness.service import ContainerLiveness, LivenessSource, LivenessVerdict
-from weftnet.containers.liveness.sources import presence
+from weftnet.containers.liveness.sources import RUNTIME_ID, presence
+from weftnet.containers.records import Key
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.runtimes.api_client import StoppedError
 from weftnet.containers.runtimes.description import Description
 from weftnet.containers.runtimes.events import Connected, Event, Notice
+from weftnet.containers.runtimes.readiness import ACTIONS, DockerReadiness
 from weftnet.contract.networks import DEFAULT_NETWORK
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.docker.endpoint_table import port_of
@@ -81,6 +83,8 @@ class EngineSync:
         self._endpoints = endpoints
         self._names = names
         self._identifying = KeyedLocks()
+        self._readiness = DockerReadiness()
+        registry.changed.connect(self._attached)
         self._tasks = tasks
         self._starts = anyio.Semaphore(WAITING_MAX // 2)
         # The liveness service finds the endpoints that Docker no longer lists. Each comparison
@@ -113,7 +117,12 @@ class EngineSync:
         """Handle an event from Docker, or the start or end of the event stream."""
         if not isinstance(notice, Event):
             self._is_new = self._is_connected = isinstance(notice, Connected)
+            self._readiness.clear()
+            for record in self._registry.records:
+                self._attached(record.key)
             self._trigger.set()
+        elif notice.type == "container" and notice.action.partition(":")[0] in ACTIONS:
+            self._tasks.start_soon(_logged, partial(self._follow_readiness, notice))
         elif notice.type == "network" and notice.attributes.get("type") in DRIVERS:
             container = notice.attributes.get("container", "")
             if notice.action == "connect" or (
@@ -243,10 +252,24 @@ class EngineSync:
             if (found := await self._engine.container(container)) is not None:
                 await self._apply_description(container, found)
 
+    def _attached(self, key: Key) -> None:
+        """Ask Docker about a container that ``weft attach`` has attached, to follow its health."""
+        record = self._registry.get(*key)
+        if self._is_connected and record and not record.network and RUNTIME_ID.fullmatch(key[0]):
+            self._tasks.start_soon(_logged, self._identify, record.container)
+
+    async def _follow_readiness(self, event: Event) -> None:
+        async with self._identifying.hold(event.actor):
+            if (is_ready := self._readiness.handle_event(event)) is not None and self._names:
+                await self._names.local.set_ready(event.actor, is_ready=is_ready)
+
     async def _apply_description(self, container: str, found: Description) -> None:
         former = {each.label for each in self._registry.by_container.find(container)}
         ours = await self._endpoints.describe(found)
-        if not ours or self._names is None:
+        if self._names is None:
+            return
+        await self._names.local.set_ready(container, is_ready=self._readiness.describe(found))
+        if not ours:
             return
         endpoints, internal = [], []
         for network, member in found.networks.items():

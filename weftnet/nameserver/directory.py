@@ -10,6 +10,9 @@ The list of these networks is the client's *scope*. Names come from two sources:
 
 A *short name* is a name without the node's domain (by default weave.local). It may contain dots.
 
+A lookup finds every container that has the name. :meth:`Directory.select` then leaves out those
+that a client should not be sent to.
+
 Ref: docs/protocol/dns.md#scopes.
 """
 
@@ -17,7 +20,7 @@ from __future__ import annotations
 
 import enum
 from collections import Counter
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Sequence
 from ipaddress import ip_address
 from typing import NamedTuple
 
@@ -27,6 +30,7 @@ from weftnet.base.ip import Network
 from weftnet.contract.networks import PODMAN_DOMAIN, NetworkEndpoint
 from weftnet.mesh.gossip.dns_wire import Name
 from weftnet.nameserver.domain import Domain
+from weftnet.nameserver.hosts import NamedHost
 from weftnet.nameserver.registry import EXPOSE, EXTERN
 from weftnet.nameserver.table import NameTable
 
@@ -97,18 +101,28 @@ class Match(NamedTuple):
 class Directory:
     """The names of endpoints, together with those in the ``tables`` of IPv4 and IPv6.
 
-    Methods take names in lower case, without the domain and without a final dot.
+    Methods take names in lower case, without the domain and without a final dot. ``hosts`` returns
+    the hosts of the network.
     """
 
-    def __init__(self, tables: Sequence[NameTable], domain: Domain) -> None:
+    def __init__(
+        self,
+        tables: Sequence[NameTable],
+        domain: Domain,
+        hosts: Callable[[], Iterable[NamedHost]] = tuple,
+    ) -> None:
         self.tables = tables
         self.domain = domain
+        self.hosts = hosts
+        self.ourself = tables[0].ourself
         #: Incremented at each change of the endpoints or networks, to invalidate caches.
         self.generation = 0
         self._isolated: frozenset[str] = frozenset()
+        self._unreachable: frozenset[int] = frozenset()
         #: A reference count for each endpoint, since a peer may announce it in several records.
         self._records = Counter[Located]()
         self._named: dict[tuple[str, str], set[Located]] = {}
+        self._labelled: dict[tuple[str, str], set[Located]] = {}
         self._at: dict[int, set[Located]] = {}
         self._of_container: dict[tuple[int, str], set[Located]] = {}
 
@@ -116,6 +130,11 @@ class Directory:
         """Set the names of the isolated networks."""
         self._isolated = frozenset(networks)
         self.generation += 1
+
+    def set_unreachable(self, origins: frozenset[int]) -> None:
+        """Set the peers that frames do not reach."""
+        self.generation += origins != self._unreachable
+        self._unreachable = origins
 
     def change_endpoints(
         self, origin: int, gone: Iterable[NetworkEndpoint], new: Iterable[NetworkEndpoint]
@@ -129,7 +148,10 @@ class Directory:
                 self._records[located] = before + step
             if bool(before) == bool(before + step):
                 continue
-            _toggle(self._named, {(endpoint.network, name) for name in endpoint.names}, located)
+            # A ceded name stays known, or Docker's resolver would respond with the unused copy.
+            names = *endpoint.names, *endpoint.ceded
+            _toggle(self._named, {(endpoint.network, name) for name in names}, located)
+            _toggle(self._labelled, {(endpoint.network, endpoint.label)}, located)
             _toggle(self._at, {*map(int, endpoint.addresses)}, located)
             _toggle(self._of_container, {(origin, endpoint.container)}, located)
             self.generation += 1
@@ -138,9 +160,48 @@ class Directory:
         """Return all endpoints of the container that has an address."""
         if not (found := self._at.get(address)):
             return []
-        ourself = self.tables[0].ourself
-        origin, endpoint = max(found, key=lambda located: located.origin == ourself)
-        return [located.endpoint for located in self._of_container[origin, endpoint.container]]
+        origin, endpoint = max(found, key=lambda located: located.origin == self.ourself)
+        return self.endpoints_of(origin, endpoint.container)
+
+    def endpoints_of(self, origin: int, container: str) -> list[NetworkEndpoint]:
+        """Return the endpoints of a container of the peer ``origin``."""
+        return [located.endpoint for located in self._of_container.get((origin, container), ())]
+
+    def labelled(self, network: str, label: str) -> Collection[Located]:
+        """Return the endpoints of all hosts' containers with this name on a network."""
+        return self._labelled.get((network, label), ())
+
+    def select(self, entries: Iterable[Name]) -> list[Name]:
+        """Return those entries of a name that can serve a client, or all if none can.
+
+        The entries of unused copies are left out in any case.
+        """
+        held = self.held(entries)
+        return [entry for entry in held if self._can_serve(entry)] or held
+
+    def held(self, entries: Iterable[Name]) -> list[Name]:
+        """Return the entries of a name, without those of unused copies.
+
+        A host normally announces that its copy cedes the name. Copies are also ranked here, because
+        a host that has just returned has not done so yet, and a node of 0.6.0 never does.
+        """
+        found: list[Name] = []
+        copies: dict[tuple[str, str], list[tuple[NetworkEndpoint, Name]]] = {}
+        for entry in entries:
+            endpoint = self._endpoint_of(entry)
+            if endpoint is not None and endpoint.label and not endpoint.ceded:
+                copies.setdefault((endpoint.network, endpoint.label), []).append((endpoint, entry))
+            elif endpoint is None or entry.hostname not in endpoint.ceded:
+                found.append(entry)
+        for group in copies.values():
+            best, holder = max(group, key=lambda each: each[0].rank(each[1].origin))
+            found += (each for _, each in group if not best.unique or each.origin == holder.origin)
+        return found
+
+    def _can_serve(self, entry: Name) -> bool:
+        if entry.origin in self._unreachable:
+            return entry.container == EXTERN  # The host that has added it need not be on the path.
+        return (endpoint := self._endpoint_of(entry)) is None or endpoint.ready
 
     def lookup_short_name(self, scope: Scope, name: str) -> Match:
         """Look up a name that was queried without the domain."""

@@ -47,8 +47,10 @@ from weftnet.linux.packet_filter.redirect import (
     drop_output,
     redirect_output,
 )
+from weftnet.mesh.gossip.dns_wire import Name
 from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.forwarder import PORT
+from weftnet.nameserver.registry import EXTERN
 from weftnet.nameserver.responder import (
     HEADER_LEN,
     TCP_LEN_MAX,
@@ -321,7 +323,7 @@ class PodmansResolver(_RuntimeResolver):
                     subnet.version for member in scope.other_networks for subnet in member.subnets
                 }
                 theirs = await self._addresses(server, f"{bare}.{PODMAN_DOMAIN}", versions)
-                entries += [entries[0]._replace(addr=each) for each in theirs]
+                entries += [Name(bare, 0, EXTERN, each) for each in theirs]
             return self.responder.respond_with(query, entries, tcp=tcp)
         response = error_response(query, dns.rcode.NXDOMAIN)
         if server is not None:

@@ -19,6 +19,7 @@ from typing import Protocol
 
 import msgspec
 from anyio.abc import TaskGroup
+from msgspec.structs import replace
 
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Interface
@@ -26,9 +27,11 @@ from weftnet.base.log import kv
 from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.signals import Signal
 from weftnet.base.threads import run_in_thread
+from weftnet.contract.networks import NetworkEndpoint
 from weftnet.nameserver.channel import NameChannel
 from weftnet.nameserver.domain import Domain, is_hostname
-from weftnet.nameserver.registry import EXPOSE, NameRegistry, Row
+from weftnet.nameserver.holders import Holders
+from weftnet.nameserver.registry import EXPOSE, NameRegistry, Row, owner_of
 from weftnet.nameserver.store import NameStore
 
 log = logging.getLogger(__name__)
@@ -38,11 +41,13 @@ class AttachedContainer(msgspec.Struct, frozen=True):
     """An attached container's addresses, and whether any of its interfaces is connected.
 
     The ``unreachable`` addresses are on an interface that is gone, or that the node keeps down.
+    ``since_s`` is the time of the attach, in seconds since 1970.
     """
 
     addresses: frozenset[int]
     unreachable: frozenset[int] = frozenset()
     is_connected: bool = False
+    since_s: float = 0.0
 
 
 class EndpointNames(msgspec.Struct, frozen=True):
@@ -71,8 +76,13 @@ class Host(Protocol):
     def names_of(self, ident: str) -> Iterable[str]:
         """Return the default names for a container that was attached without names. May block."""
 
-    def announce(self, idents: Idents, names: ShortNames) -> Mapping[tuple[str, int], str]:
-        """Announce the endpoints of the containers ``idents``, with their ``names``, to all hosts.
+    def endpoints(self, idents: Idents, names: ShortNames) -> list[NetworkEndpoint]:
+        """Return the endpoints of the containers ``idents``, with their ``names``."""
+
+    def announce(
+        self, idents: Idents, endpoints: list[NetworkEndpoint]
+    ) -> Mapping[tuple[str, int], str]:
+        """Announce the ``endpoints`` of the containers ``idents`` to all hosts.
 
         Return the name of the isolated network of each (container, address) that is on one.
         """
@@ -89,7 +99,12 @@ class LocalNames:
     """
 
     def __init__(
-        self, channels: Sequence[NameChannel], domain: Domain, store: NameStore, host: Host
+        self,
+        channels: Sequence[NameChannel],
+        domain: Domain,
+        store: NameStore,
+        host: Host,
+        holders: Holders,
     ) -> None:
         #: Emitted with two arguments: the owners that have changed, and those among them that are
         #: containers which another program has attached.
@@ -102,6 +117,7 @@ class LocalNames:
         self._domain = domain
         self._store = store
         self._host = host
+        self._holders = holders
         self._registry = NameRegistry(store.load())
         self._exposed: Collection[int] = ()
         self._awaiting_names: set[str] = set()
@@ -134,9 +150,14 @@ class LocalNames:
         return await run_in_thread(self._host.runs, ident)
 
     async def name_container(self, ident: str, names: Iterable[str]) -> None:
-        """Give an attached container these names. The first one becomes its primary name."""
+        """Give an attached container these names. The first one becomes its primary name.
+
+        Raises:
+            ConfigError: the names do not fit into the table; nothing was changed.
+        """
         if (attached := self._attached(ident)) is not None:
             full = [found for name in names if (found := self._domain.of_container(name))]
+            self._require_room(ident, {Row(one, at) for one in full for at in attached.addresses})
             self._registry.name(ident, full, attached.addresses)
             if full:
                 self._registry.set_primary(ident, full[0])
@@ -166,6 +187,34 @@ class LocalNames:
         self._apply([ident])
         await self._try_to_save()
 
+    async def set_ready(self, ident: str, *, is_ready: bool) -> None:
+        """Record whether an attached container can serve clients. Call this before it is named."""
+        if is_ready != self._registry.is_ready(ident) and self._attached(ident) is not None:
+            self._registry.set_ready(ident, is_ready=is_ready)
+            self._apply([ident])
+            await self._try_to_save()
+
+    async def claim(self, ident: str) -> None:
+        """Make a container the holder of its names, in place of its copies on other hosts.
+
+        Raises:
+            ConfigError: the container is a replica or not attached, or the disk write failed.
+        """
+        if not (unique := [each for each in self._host.endpoints([ident], {}) if each.unique]):
+            raise ConfigError(
+                "only a container that Docker or podman has put on a network, and that is not a "
+                "replica, has names to claim"
+            )
+        self._holders.claim(unique)
+        self._apply([ident])
+        await self._save()
+
+    def end_learning(self) -> None:
+        """Decide about the containers that have started before the peers' endpoints arrived."""
+        self._holders.has_learned = True
+        self._apply(None)
+        self.saver.request()
+
     def remarks(self, ident: str, names: Iterable[str]) -> Iterator[str]:
         """Yield a remark for each name that is invalid, or that other containers have too."""
         for name in dict.fromkeys(names):
@@ -182,21 +231,21 @@ class LocalNames:
         """Add a single name; return False if it is not in the domain.
 
         Raises:
-            ConfigError: the disk write failed; nothing was changed.
+            ConfigError: the table is full, or the disk write failed; nothing was changed.
         """
         if (full := self._domain.of_user(name)) is None:
             return False
         self.registered.emit(ident)
-        row = Row(full, address)
-        if not self._registry.has(ident, row):
-            self._registry.add(ident, row)
+        row, owner = Row(full, address), owner_of(ident, full)
+        if not self._registry.has(owner, row):
+            self._require_room(owner, [row])
+            self._registry.add(owner, row)
+            self._apply([owner])  # before the write, so that concurrent requests count this name
             try:
                 await self._save()
             except ConfigError:
-                self._registry.remove(ident, full, address)
-                self._apply([ident])
+                self._apply(self._registry.remove(ident, full, address))
                 raise
-        self._apply([ident])
         return True
 
     async def remove(self, ident: str | None, name: str | None, address: int | None) -> None:
@@ -216,6 +265,11 @@ class LocalNames:
     def _attached(self, ident: str) -> AttachedContainer | None:
         return self._host.attached([ident]).get(ident)
 
+    def _require_room(self, ident: str, rows: Iterable[Row]) -> None:
+        new = [row.address for row in rows if not self._registry.has(ident, row)]
+        for table in (channel.table for channel in self._channels):
+            table.require_room(sum(address in table.numbers for address in new))
+
     def _containers_named(self, full: str) -> set[str]:
         return {name.container for channel in self._channels for name in channel.table.lookup(full)}
 
@@ -223,8 +277,11 @@ class LocalNames:
         """Find the names of a container for which none were given."""
         names = await run_in_thread(self._host.names_of, ident)
         self._awaiting_names.discard(ident)
-        if ident not in self._registry:
-            await self.name_container(ident, names)
+        try:
+            if ident not in self._registry:
+                await self.name_container(ident, names)
+        except ConfigError as err:
+            log.warning("cannot register name", extra=kv(container=ident, err=err))
 
     async def _try_to_save(self) -> None:
         """Store the changes; names are served even if that fails."""
@@ -233,10 +290,12 @@ class LocalNames:
 
     async def _save(self) -> None:
         changes = self._registry.take_changes()
+        standings = self._holders.take_changes()
         try:
-            await self._store.save(changes)
+            await self._store.save(changes, standings)
         except BaseException:  # also a cancellation, which withdraws the write
             self._registry.mark_unsaved(changes)
+            self._holders.unsaved.update(standings)
             if not self.saver.last_error:
                 self.saver.request()
             raise
@@ -244,9 +303,9 @@ class LocalNames:
     def _apply(self, idents: Idents) -> None:
         """Update the endpoints and the table entries of the owners ``idents`` from the registry."""
         self.unmanaged_changed.emit(idents, self._registry.others(idents))
-        attached = self._host.attached(idents).items()
-        ended = {ident for ident, found in attached if not found.is_connected}
-        unreachable = {(ident, one) for ident, found in attached for one in found.unreachable}
+        attached = self._host.attached(idents)
+        ended = {ident for ident, found in attached.items() if not found.is_connected}
+        unreachable = {(ident, one) for ident in attached for one in attached[ident].unreachable}
         active = [
             (name.lower() != self._registry.primary(ident), name, ident, address)
             for name, ident, address in self._registry.active(ended, self._exposed, idents)
@@ -255,10 +314,19 @@ class LocalNames:
         short: dict[tuple[str, int], list[str]] = {}
         for _, name, ident, address in sorted(active):
             short.setdefault((ident, address), []).append(self._domain.short(name).lower())
-        isolated = self._host.announce(idents, short)
+        endpoints = [
+            self._holders.decide(
+                replace(each, ready=self._registry.is_ready(each.container)),
+                attached[each.container].since_s,
+            )
+            for each in self._host.endpoints(idents, short)
+        ]
+        isolated = self._host.announce(idents, endpoints)
+        ceded = {(one.container, int(at)): one.ceded for one in endpoints for at in one.addresses}
         listed = {
             (full, ident, address): is_alias
             for is_alias, name, ident, address in sorted(active, reverse=True)
+            if self._domain.short(name).lower() not in ceded.get((ident, address), ())
             if (full := self._listed(name, isolated.get((ident, address), "")))
         }
         for channel in self._channels:

@@ -17,7 +17,7 @@ import re
 import struct
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from ipaddress import IPv4Address, IPv6Address
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final
 
 import dns.exception
@@ -35,9 +35,9 @@ import msgspec
 from weftnet.base.ip import Address, Family, Network
 from weftnet.contract.networks import PODMAN_DOMAIN
 from weftnet.mesh.gossip.dns_wire import NUMBERS, Name
+from weftnet.nameserver import hosts
 from weftnet.nameserver.directory import Directory, Match, Runtime, Scope
 from weftnet.nameserver.domain import is_hostname
-from weftnet.nameserver.table import NameTable
 
 HEADER_LEN: Final = 12
 #: Maximum size of a UDP response to a client without EDNS.
@@ -57,6 +57,7 @@ _QNAME_POINTER: Final = 0xC00C
 _IN_ADDR: Final = dns.reversename.ipv4_reverse_domain
 _IP6: Final = dns.reversename.ipv6_reverse_domain
 _NIBBLE: Final = re.compile(b"[0-9A-Fa-f]")
+_SERVICE: Final = re.compile(r"_([0-9]{1,5})\._(?:tcp|udp)\.(.+)")
 _FAMILY_OF_TYPE: Final = {dns.rdatatype.A: Family.IPV4, dns.rdatatype.AAAA: Family.IPV6}
 #: Record types that resolvers query for top-level domains. With such a type, a name of one label is
 #: a top-level domain and not a container.
@@ -107,10 +108,11 @@ class _Lookup(msgspec.Struct, frozen=True):
 
     rcode: dns.rcode.Rcode
     groups: Sequence[list[bytes]] = ()
+    may_cache: bool = True
 
 
 class Responder:
-    """The responder for the names of ``domain``, from the ``tables`` of IPv4 and IPv6.
+    """The responder for all names in the tables of a ``directory``.
 
     ``ttl`` is in seconds. With ``prefer_local`` the addresses of this host's containers come first.
     Reverse queries for the addresses in ``networks`` are never forwarded.
@@ -120,16 +122,16 @@ class Responder:
 
     def __init__(
         self,
-        tables: Sequence[NameTable],
-        domain: dns.name.Name,
+        directory: Directory,
         ttl: int,
         rng: random.Random,
         *,
         prefer_local: bool = False,
         networks: Sequence[Network] = (),
     ) -> None:
-        self.domain = domain
-        self._ipv4, self._ipv6 = tables
+        self.domain = domain = directory.domain.name
+        self._directory = directory
+        self._ipv4, self._ipv6 = directory.tables
         self._ttl = ttl
         self._rng = rng
         self._prefer_local = prefer_local
@@ -137,11 +139,12 @@ class Responder:
         self._suffixes = (_wire(domain).lower(), _wire(_IN_ADDR), _wire(_IP6))
         self._cache: dict[bytes, bytes | RotatingResponse] = {}
         self._cache_bytes = 0
-        self._generation = self._ipv4.generation + self._ipv6.generation
+        self._generation = self._ipv4.generation + self._ipv6.generation + directory.generation
 
     def cached(self, query: bytes) -> bytes | None:
         """Return the cached response to a UDP query, or None."""
-        if self._generation != (generation := self._ipv4.generation + self._ipv6.generation):
+        generation = self._ipv4.generation + self._ipv6.generation + self._directory.generation
+        if self._generation != generation:
             self._generation = generation
             self._flush()
         response = self._cache.get(query[2:])
@@ -192,7 +195,7 @@ class Responder:
         end = len(wire) - (len(_OPT) if message.edns >= 0 else 0)
         limit = TCP_LEN_MAX if tcp else min(max(message.payload, PLAIN_LEN), DATAGRAM_LEN_MAX)
         response = RotatingResponse(wire[:end], found.groups, wire[end:], limit)
-        if found.groups and keep:
+        if found.groups and found.may_cache and keep:
             self._add_to_cache(query, response)
         return query[:2] + response.next()
 
@@ -239,6 +242,8 @@ class Responder:
         found = self._lookup(text)
         if question.name == self.domain and question.rdtype == dns.rdatatype.SOA:
             return _Lookup(dns.rcode.NOERROR, [[self._soa()]])
+        if not found and name == question.name and (by_host := self._find_by_host(question)):
+            return by_host
         if not found:
             # If names exist below this one, respond NOERROR without records. NXDOMAIN would say
             # that nothing exists below the name either (RFC 8020).
@@ -250,16 +255,60 @@ class Responder:
     def _lookup(self, hostname: str) -> list[Name]:
         return self._ipv4.lookup(hostname) + self._ipv6.lookup(hostname)
 
+    def _find_by_host(self, question: dns.rrset.RRset) -> _Lookup | None:
+        """Look up a name of the zone of hosts, or ``_PORT._tcp.NAME``; None if there is none."""
+        name = self._directory.domain.short(question.name.to_text()).lower()
+        service = _SERVICE.fullmatch(name)
+        if service is None or int(service[1]) >> 16:
+            found = self._on_hosts(name)
+            return (
+                _Lookup(dns.rcode.NOERROR, self._records(question, found), False) if found else None
+            )
+        found = self._directory.held(self._containers(service[2])) or self._on_hosts(service[2])
+        if not found or question.rdtype != dns.rdatatype.SRV:
+            return _Lookup(dns.rcode.NOERROR) if found else None
+        fields = struct.pack("!HHH", 0, 0, int(service[1]))
+        targets = (_wire(dns.name.from_text(each)) for each in self._targets(found))
+        groups = [[self._record(dns.rdatatype.SRV, fields + each)] for each in targets]
+        return _Lookup(dns.rcode.NOERROR, groups, may_cache=False)
+
+    def _containers(self, name: str) -> list[Name]:
+        return self._lookup(f"{name}.{self._directory.domain.text}")
+
+    def _on_hosts(self, name: str) -> list[Name]:
+        if name.rpartition(".")[2] != hosts.ZONE:
+            return []
+        return list(hosts.lookup(name, self._directory.hosts(), self._containers))
+
+    def _targets(self, entries: Iterable[Name]) -> list[str]:
+        """Return a full name for the container or host of each entry, which no other host has."""
+        domain, found = self._directory.domain, set()
+        names = {host.origin: f"{host.name}.{domain.text}" for host in self._directory.hosts()}
+        for entry in (each for each in entries if each.origin in names):
+            if entry.container == hosts.ZONE:
+                found.add(names[entry.origin])
+            else:
+                own = self._names_at(ip_address(entry.addr))[:1]
+                found.update(
+                    f"{domain.short(one).rstrip('.')}.{names[entry.origin]}" for one in own
+                )
+        return sorted(filter(is_hostname, found))
+
     def _found(self, question: dns.rrset.RRset, found: Iterable[Name]) -> _Lookup:
+        if not (selected := self._directory.select(found)):
+            return _Lookup(dns.rcode.NXDOMAIN)
+        return _Lookup(dns.rcode.NOERROR, self._records(question, selected))
+
+    def _records(self, question: dns.rrset.RRset, found: Iterable[Name]) -> list[list[bytes]]:
+        """Return the address records of the queried type for these entries, in groups."""
         family = _FAMILY_OF_TYPE.get(question.rdtype)
         if family is None or question.rdclass != dns.rdataclass.IN:
-            return _Lookup(dns.rcode.NOERROR)
+            return []
         numbers, length = NUMBERS[family], family.bits // 8
-        groups = [
+        return [
             [self._record(question.rdtype, address.to_bytes(length, "big")) for address in group]
             for group in self._addresses([name for name in found if name.addr in numbers])
         ]
-        return _Lookup(dns.rcode.NOERROR, groups)
 
     def _addresses(self, found: Sequence[Name]) -> list[list[int]]:
         """Return the addresses in shuffled groups. With ``prefer_local``, ours form the first."""
@@ -319,14 +368,10 @@ class ScopedResponder(Responder):
         prefer_local: bool = False,
         networks: Sequence[Network] = (),
     ) -> None:
-        domain = directory.domain.name
-        super().__init__(
-            directory.tables, domain, ttl, rng, prefer_local=prefer_local, networks=networks
-        )
+        super().__init__(directory, ttl, rng, prefer_local=prefer_local, networks=networks)
         self.set_scope(scope)
         #: While this is true, all queries are left to the forwarder.
         self.is_paused = False
-        self._directory = directory
 
     def set_scope(self, scope: Scope) -> None:
         """Change the scope."""
@@ -337,18 +382,6 @@ class ScopedResponder(Responder):
         is_named = any(each.isolated for each in scope.networks)
         self._resolves_dotted_names = is_named or scope.runtime is not Runtime.OTHER
         self._flush()
-
-    def cached(self, query: bytes) -> bytes | None:
-        """Return the cached response to a UDP query, or None."""
-        # This duplicates the method of the base class, to save a function call for each query.
-        generation = self._ipv4.generation + self._ipv6.generation + self._directory.generation
-        if self._generation != generation:
-            self._generation = generation
-            self._flush()
-        response = self._cache.get(query[2:])
-        if response is None:
-            return None
-        return query[:2] + (response if isinstance(response, bytes) else response.next())
 
     def respond(self, query: bytes, *, tcp: bool = False) -> bytes | None:
         """Return the response to a query; None if it has to be forwarded."""
@@ -371,7 +404,8 @@ class ScopedResponder(Responder):
         zone = name_of(query).partition(".")[2]
         networks = [each.network.lower() for each in self.scope.networks]
         zones = ("", PODMAN_DOMAIN, *networks, *(each.rpartition("_")[0] for each in networks))
-        return zone.endswith(".arpa") or (zone in zones and not self.match(query).entries)
+        held = self._directory.held(self.match(query).entries)
+        return zone.endswith(".arpa") or (zone in zones and not held)
 
     def match(self, query: bytes) -> Match:
         """Look up the name of a query as a container's name without our domain."""
@@ -422,6 +456,11 @@ class ScopedResponder(Responder):
         if name := self._directory.domain.short(hostname).lower():
             return self._directory.lookup_fqdn(self.scope, name)
         return super()._lookup(hostname)
+
+    def _on_hosts(self, name: str) -> list[Name]:
+        # A client without outbound access has no use for the hosts' underlay addresses.
+        found = super()._on_hosts(name)
+        return [each for each in found if self.scope.forwards or each.container != hosts.ZONE]
 
     def _names_at(self, address: Address) -> list[str]:
         names = (f"{each}." for each in self._directory.reverse(self.scope, int(address)))

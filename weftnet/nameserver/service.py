@@ -6,7 +6,7 @@
     async with anyio.create_task_group() as tasks:
         await tasks.start(names.run)       # this host's names are in the table
         ...
-        names.learning.end()               # the names of other hosts have arrived
+        names.end_learning()               # the names of other hosts have arrived
         names.topology_changed()           # routers have joined or left
         names.reconcile_soon()             # containers were attached or detached
 
@@ -23,7 +23,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from functools import lru_cache, partial
 from ipaddress import IPv4Interface, IPv4Network
-from itertools import chain
+from itertools import chain, filterfalse
 from typing import Any, Final
 
 import anyio
@@ -52,6 +52,8 @@ from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.directory import Directory, Scope
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.forwarder import PORT, DnsForwarder
+from weftnet.nameserver.holders import Holders
+from weftnet.nameserver.hosts import hosts_of
 from weftnet.nameserver.listeners import Listeners
 from weftnet.nameserver.local import EndpointNames, Host, Idents, LocalNames
 from weftnet.nameserver.namespaces import NamespaceServers
@@ -125,6 +127,7 @@ class NameService:
         self._has_successor = has_successor
         self._settings = settings
         self._mesh = mesh
+        self._has_path = has_path
         self._updates = Trigger()
         self._reconciler = Reconciler(
             "serve DNS on this host's addresses",
@@ -144,7 +147,9 @@ class NameService:
         self._channels = (NameChannel(*shell, has_path=has_path), self._ipv6)
         self._tables = [each.table for each in self._channels]
         self._gossip = {each: mesh.channel(each.wire.channel, each) for each in self._channels}
-        self.local = LocalNames(self._channels, settings.domain, store, host)
+        self._directory = Directory(self._tables, settings.domain, partial(hosts_of, mesh))
+        self._holders = Holders(store.standings.load(), self._directory, self._reaches, time.time)
+        self.local = LocalNames(self._channels, settings.domain, store, host, self._holders)
         self._resolvers = HostResolvers(partial(files.path, settings.options.resolv_conf))
         self._clients = Clients(
             open_files.limit(), None if settings.listen else settings.bridges[0], settings.plan
@@ -168,10 +173,8 @@ class NameService:
             learning=self.learning,
         )
         self._scopes, self._files = scopes, files
-        self._directory = Directory(self._tables, settings.domain)
         self._unscoped = Responder(
-            self._tables,
-            settings.domain.name,
+            self._directory,
             settings.options.dns_ttl,
             random.SystemRandom(),
             prefer_local=settings.options.dns_prefer_local,
@@ -248,6 +251,11 @@ class NameService:
             await self.local.remove(ident, full, None)
         await self.local.name_container(ident, new)
 
+    def end_learning(self) -> None:
+        """Record that the node has the names of all peers that it can reach."""
+        self.local.end_learning()
+        self.learning.end()
+
     def reconcile_soon(self) -> None:
         """Reconcile with the host's addresses soon, because some have changed."""
         self._reconciler.request()
@@ -265,9 +273,15 @@ class NameService:
         self._ipv6.set_legacy_peers(self._mesh.legacy_peers())
         for channel in self._channels:
             channel.topology_changed()
+        self.paths_changed()
         self.learning.changed.notify_all()
         if not self._is_settled():
             self.reconcile_soon()
+
+    def paths_changed(self) -> None:
+        """Find the routers that frames do not reach, whether or not they have left the mesh."""
+        origins = {int(peer.name) for peer in self._mesh.peers}.union(self._tables[0].origins())
+        self._directory.set_unreachable(frozenset(filterfalse(self._reaches, origins)))
 
     def directory_changed(self) -> None:
         """Update which peers run Weave Net, and so lack the IPv6 names."""
@@ -351,6 +365,12 @@ class NameService:
         else:
             self._listeners.close()
 
+    def _reaches(self, origin: int) -> bool:
+        peer = PeerName.from_int(origin)
+        if peer == self._mesh.options.name or self._mesh.routes.frame_hop(peer) is not None:
+            return True
+        return self._has_path is not None and self._has_path(peer)
+
     def _is_settled(self) -> bool:
         return all(channel.is_settled for channel in self._channels)
 
@@ -372,6 +392,10 @@ class NameService:
             if self._directory.generation != before:
                 self._forget_clients()
                 self.learning.changed.notify_all()
+            if change.host != networks.name and (
+                copies := {*filter(None, map(self._holders.handle_endpoint, change.new))}
+            ):
+                self.containers_changed(copies)
 
         def networks_changed() -> None:
             nonlocal known
@@ -462,6 +486,7 @@ class NameService:
         """Read the host's containers and addresses, and drop the names of departed routers."""
         for channel in self._channels:
             channel.topology_changed()
+        self.paths_changed()
         self._clients.links_changed()
         bridges = self._settings.bridges
         found = await run_in_thread(partial(addresses_of, bridges))

@@ -8,6 +8,9 @@ lines have these forms:
 - ``alias NAME ADDRESS``: a name outside the domain.
 - ``by-endpoint``: the runtime names each of the container's interfaces separately.
 - ``primary NAME``: the name that reverse lookups return.
+- ``unready``: the container cannot serve clients.
+
+The settings ``holder:NAME NETWORK`` have the standings of :mod:`weftnet.nameserver.holders`.
 """
 
 from __future__ import annotations
@@ -17,15 +20,17 @@ from ipaddress import ip_address
 from typing import Final
 
 from weftnet.mesh.gossip.dns_wire import parse_address
+from weftnet.nameserver.holders import Standing
 from weftnet.nameserver.registry import OwnedNames, Row
 from weftnet.state.store import StateStore
-from weftnet.state.table import Table
+from weftnet.state.table import Table, json_table
 
 _PREFIX: Final = "names:"
 _ATTACHED: Final = "attached"
 _PRIMARY: Final = "primary"
 _ALIAS: Final = "alias "
 _BY_ENDPOINT: Final = "by-endpoint"
+_UNREADY: Final = "unready"
 
 
 class NameStore:
@@ -33,6 +38,7 @@ class NameStore:
 
     def __init__(self, state: StateStore) -> None:
         self._table = Table(state, _PREFIX, _encode, _decode)
+        self.standings = json_table(state, "holder:", Standing)
 
     def load(self) -> dict[str, OwnedNames]:
         """Return the names of all owners; a line that is not valid is left out.
@@ -42,12 +48,18 @@ class NameStore:
         """
         return self._table.load()
 
-    async def save(self, changes: Mapping[str, OwnedNames | None]) -> None:
-        """Write changed owners, and delete those that are None.
+    async def save(
+        self,
+        changes: Mapping[str, OwnedNames | None],
+        standings: Mapping[str, Standing | None] | None = None,
+    ) -> None:
+        """Write changed owners and standings, and delete those that are None.
 
         Raises:
             StateWriteError: the disk write failed; nothing was changed.
         """
+        if standings:
+            await self.standings.commit(standings)
         if changes:
             await self._table.commit(changes)
 
@@ -58,6 +70,7 @@ def _encode(owned: OwnedNames) -> str:
         for name, address in sorted(owned.rows)
     ]
     lines += [_BY_ENDPOINT] if owned.by_endpoint else []
+    lines += [] if owned.is_ready else [_UNREADY]
     lines += [f"{_PRIMARY} {owned.primary}"] if owned.primary else []
     return "\n".join((_ATTACHED if owned.is_attached else "other", *lines))
 
@@ -71,4 +84,6 @@ def _decode(text: str) -> OwnedNames:
             primary = address
         elif (number := parse_address(address)) is not None:
             rows.add(Row(hostname, number))
-    return OwnedNames(rows, kind == _ATTACHED, primary, _BY_ENDPOINT in lines)
+    return OwnedNames(
+        rows, kind == _ATTACHED, primary, _BY_ENDPOINT in lines, _UNREADY not in lines
+    )

@@ -10,6 +10,7 @@ Two more rules avoid the hazards of Weave Net's table (docs/protocol/dns.md#haza
 - Two entries of one router that differ only in letter case are never sent in one message, and this
   router creates no such pairs.
 - Entries whose time or version is out of bounds are refused, and the number of entries is limited.
+  At the limit, a live entry takes the place of the oldest tombstone.
 
 Reverse lookups should return a container's primary name, but the protocol has no field to mark it.
 So this router keeps the version of a primary name even, and the versions of aliases odd.
@@ -28,7 +29,7 @@ import msgspec
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
 from weftnet.mesh.gossip.dns_wire import NEW, NUMBERS, Name, State, is_expired, is_valid
-from weftnet.nameserver.registry import EXTERN
+from weftnet.nameserver.registry import EXTERN, owner_of
 
 #: Maximum number of entries of one router.
 ORIGIN_MAX: Final = 10_000
@@ -73,13 +74,14 @@ class NameTable:
         #: Incremented whenever the results of :meth:`lookup` or :meth:`reverse` may have changed.
         self.generation = 0
         self._states: dict[Name, State] = {}
-        self._dead: set[Name] = set()
+        #: The tombstones of each router that has any, in the order of their arrival.
+        self._dead: dict[int, dict[Name, None]] = {}
         self._of_origin: Counter[int] = Counter()
         self._living: dict[str, tuple[Name, ...]] = {}
         self._at: dict[int, tuple[Name, ...]] = {}
         #: The number of live entries below each name that has any.
         self._below: Counter[str] = Counter()
-        #: The spelling of this router's own names, by container, name in lower case and address.
+        #: The spelling of this router's own names, by owner, name in lower case and address.
         self._spelling: dict[str, dict[tuple[str, int], Name]] = {}
         #: Whether each of this router's entries is an alias, as set by :meth:`rank`.
         self._is_alias: dict[Name, bool] = {}
@@ -127,11 +129,11 @@ class NameTable:
         """Return the entries of some routers, in any order."""
         return [entry for entry in self._states.items() if entry[0].origin in origins]
 
-    def own(self, containers: Iterable[str] | None = None) -> set[Name]:
-        """Return the live entries of this router: those of some containers, by default of all."""
-        owners = self._spelling if containers is None else containers
+    def own(self, idents: Iterable[str] | None = None) -> set[Name]:
+        """Return the live entries of this router: those of some owners, by default of all."""
+        owners = self._spelling if idents is None else idents
         found = (name for owner in owners for name in self._spelling.get(owner, {}).values())
-        return {name for name in found if name not in self._dead}
+        return {name for name in found if not self._states[name].tombstone}
 
     def origins(self) -> dict[int, int]:
         """Return the number of entries of each router that has any."""
@@ -139,7 +141,20 @@ class NameTable:
 
     def living(self) -> int:
         """Return the number of live entries."""
-        return len(self._states) - len(self._dead)
+        return len(self._states) - sum(map(len, self._dead.values()))
+
+    def require_room(self, count: int) -> None:
+        """Raise ConfigError unless this router can add ``count`` entries."""
+        own = self._of_origin[self.ourself] - len(self._dead.get(self.ourself, ()))
+        for whose, used, limit in (
+            ("host", own, ORIGIN_MAX),
+            ("network", self.living(), ENTRIES_MAX),
+        ):
+            if count and used + count > limit:
+                raise ConfigError(
+                    f"no more DNS names fit: this {whose} has {used}, and the limit is {limit}; "
+                    "remove some with 'weft dns-remove'"
+                )
 
     # --- this router's own names -----------------------------------------------------------------
 
@@ -152,7 +167,7 @@ class NameTable:
         name = Name(hostname, self.ourself, container, address)
         # Keep the existing spelling. Another letter case would make a second entry, and such pairs
         # make Weave Net's table grow.
-        name = self._spelling.get(container, {}).get(_folded(name), name)
+        name = self._spelling.get(_owner(name), {}).get(_folded(name), name)
         known = self._states.get(name)
         if known is not None and not known.tombstone:
             return None
@@ -160,8 +175,8 @@ class NameTable:
             raise ConfigError(
                 f'name "{hostname}" of "{container}": a name has letters, digits, "-", "_" and "."'
             )
-        if known is None and self._is_full(self.ourself):
-            raise ConfigError(f'name "{hostname}": this node has {ORIGIN_MAX} names, no more fit')
+        if known is None and not self._make_room(self.ourself):
+            self.require_room(1)
         self._put(name, NEW if known is None else State(known.version + 1, 0))
         return name
 
@@ -192,12 +207,14 @@ class NameTable:
             known = states.get(name)
             if known == state or is_expired(state, now):
                 continue
+            if known is None and state.tombstone and self._is_full(name.origin):
+                continue  # It has made room here, and would only displace the next tombstone.
             if not is_valid(name, state, self.numbers):
                 merge.refused += 1
                 merge.invalid = merge.invalid or name
             elif name.origin == self.ourself:
                 self._merge_own(name, state, merge, now)
-            elif known is None and self._is_full(name.origin):
+            elif known is None and not self._make_room(name.origin):
                 merge.refused += 1
             elif known is None or known < state:
                 self._put(name, state)
@@ -230,7 +247,8 @@ class NameTable:
 
     def sweep(self, now: int) -> list[Name]:
         """Drop the entries that were deleted long ago, and return them."""
-        old = [name for name in self._dead if is_expired(self._states[name], now)]
+        dead = (name for names in self._dead.values() for name in names)
+        old = [name for name in dead if is_expired(self._states[name], now)]
         self._drop(old)
         return old
 
@@ -238,6 +256,16 @@ class NameTable:
 
     def _is_full(self, origin: int) -> bool:
         return self._of_origin[origin] >= ORIGIN_MAX or len(self._states) >= ENTRIES_MAX
+
+    def _make_room(self, origin: int) -> bool:
+        """Drop a tombstone if a router's new entry needs its place; return whether that fits."""
+        if self._is_full(origin):
+            is_its_own = self._of_origin[origin] >= ORIGIN_MAX
+            dead = self._dead.get(origin) if is_its_own else next(iter(self._dead.values()), None)
+            if not dead:
+                return False
+            self._drop([next(iter(dead))])
+        return True
 
     def _put(self, name: Name, state: State) -> None:
         known = self._states.get(name)
@@ -249,12 +277,12 @@ class NameTable:
         if known is None:
             self._of_origin[name.origin] += 1
             if name.origin == self.ourself:
-                self._spelling.setdefault(name.container, {}).setdefault(_folded(name), name)
+                self._spelling.setdefault(_owner(name), {}).setdefault(_folded(name), name)
         lived = known is not None and not known.tombstone
         if state.tombstone:
-            self._dead.add(name)
+            self._dead.setdefault(name.origin, {})[name] = None
         else:
-            self._dead.discard(name)
+            _discard(self._dead, name.origin, name)
         if lived and state.tombstone:
             self._unlist(name)
         elif not lived and not state.tombstone:
@@ -266,13 +294,10 @@ class NameTable:
         for name in names:
             if not self._states.pop(name).tombstone:
                 self._unlist(name)
-            self._dead.discard(name)
+            _discard(self._dead, name.origin, name)
             self._of_origin[name.origin] -= 1
-            spelt = self._spelling.get(name.container, {})
-            if spelt.get(_folded(name)) == name:
-                del spelt[_folded(name)]
-                if not spelt:
-                    del self._spelling[name.container]
+            if self._spelling.get(_owner(name), {}).get(_folded(name)) == name:
+                _discard(self._spelling, _owner(name), _folded(name))
         self._of_origin = +self._of_origin
 
     def _list(self, name: Name) -> None:
@@ -308,6 +333,19 @@ def _take_out[Key: (str, int)](lists: dict[Key, tuple[Name, ...]], key: Key, nam
         lists[key] = left
     else:
         del lists[key]
+
+
+def _discard[Key, Inner, Value](
+    tables: dict[Key, dict[Inner, Value]], key: Key, inner: Inner
+) -> None:
+    if key in tables:
+        tables[key].pop(inner, None)
+        if not tables[key]:
+            del tables[key]
+
+
+def _owner(name: Name) -> str:
+    return owner_of(name.container, name.hostname)
 
 
 def _folded(name: Name) -> tuple[str, int]:

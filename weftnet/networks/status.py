@@ -63,28 +63,41 @@ def unfiltered(catalogue: Catalogue, mesh: Mesh) -> Iterator[NodeWarning]:
 def duplicate_names(
     endpoints: Mapping[PeerName, Iterable[NetworkEndpoint]], mesh: Mesh
 ) -> Iterator[NodeWarning]:
-    """Yield a warning for each container name that several hosts have on one network."""
-    hosts: dict[tuple[str, str], dict[PeerName, bool]] = {}
+    """Yield a warning for each container name of which a host runs an unused copy."""
+    copies: dict[tuple[str, str], dict[PeerName, NetworkEndpoint]] = {}
     for peer, own in endpoints.items():
         # Skip a host that frames do not reach: its endpoints stay for a minute after it has failed.
         for one in own if peer == mesh.options.name or mesh.routes.frame_hop(peer) else ():
-            hosts.setdefault((one.label, one.network), {})[peer] = one.unique
-    found: dict[str, tuple[str, Iterable[PeerName]]] = {}
-    for (label, network), peers in hosts.items():
-        if label and len(peers) > 1 and any(peers.values()):
-            found.setdefault(label, (network, peers))
-    for label in sorted(found)[:_SHOWN_MAX]:
-        network, where = found[label]
-        nicks = sorted(known.nick if (known := mesh.peers.get(one)) else str(one) for one in where)
-        yield NodeWarning(
-            WarningCode.CONTAINER_NAME_TWICE,
-            f'the container "{label}" runs on {list_some(nicks)}, so its clients on the network '
-            f'"{network}" use them in turn',
-            "keep it on one host: on the others, remove it and give its Compose service "
-            f"'scale: 0'. If these are replicas, give each the label {REPLICA_LABEL}=true",
-            label,
-            about=tuple(map(str, where)),
-        )
+            copies.setdefault((one.label, one.network), {})[peer] = one
+    found: dict[str, dict[PeerName, NetworkEndpoint]] = {}
+    for (label, _), of_peers in copies.items():
+        is_twice = len(of_peers) > 1
+        if label and any(one.is_unused or (is_twice and one.unique) for one in of_peers.values()):
+            found.setdefault(label, of_peers)
+    return (_unused_copy(found[label], mesh) for label in sorted(found)[:_SHOWN_MAX])
+
+
+def _unused_copy(copies: Mapping[PeerName, NetworkEndpoint], mesh: Mesh) -> NodeWarning:
+    nicks = {one: known.nick if (known := mesh.peers.get(one)) else str(one) for one in copies}
+    named = (peer for peer, one in copies.items() if not one.ceded)
+    holder = max(named, key=lambda peer: copies[peer].rank(int(peer)), default=None)
+    unused = list_some(sorted(nick for peer, nick in nicks.items() if peer != holder))
+    copy = next(iter(copies.values()))
+    names = f'its names on the network "{copy.network}"'
+    if holder is None:
+        text = f"{names} do not resolve, because the original does not run"
+        first = "start the original"
+    else:
+        text = f"{names} lead to the container on {nicks[holder]}"
+        first = "remove the copy, and give its Compose service 'scale: 0' on that host"
+    return NodeWarning(
+        WarningCode.CONTAINER_NAME_TWICE,
+        f'the container "{copy.label}" on {unused} is an unused copy: {text}',
+        f"{first}. To use the copy instead, run 'weft dns-claim {copy.label}' on its host. If "
+        f"these are replicas, give each the label {REPLICA_LABEL}=true",
+        copy.label,
+        about=tuple(map(str, copies)),
+    )
 
 
 def _sharing(catalogue: Catalogue) -> list[tuple[Cidr, list[str]]]:

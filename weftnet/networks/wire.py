@@ -168,6 +168,9 @@ class _Endpoint(msgspec.Struct, frozen=True, omit_defaults=True):
     names: tuple[str, ...]
     unique: bool = False
     mac: Annotated[bytes, msgspec.Meta(max_length=6)] = b""
+    ready: bool = True
+    term: Annotated[int, msgspec.Meta(ge=-(1 << 62), le=1 << 62)] | None = None
+    ceded: tuple[str, ...] = ()
 
 
 Value = Claim | Usage | NetworkEndpoint
@@ -180,11 +183,10 @@ def encode_value(value: Value) -> bytes:
     addresses = tuple((each.packed, each.network.prefixlen) for each in value.addresses)
     texts = map(printable, (value.network, value.container, value.label))
     network, container, label = texts
-    names = tuple(filter(str.isprintable, value.names))
+    names, ceded = (tuple(filter(str.isprintable, each)) for each in (value.names, value.ceded))
     mac = bytes.fromhex(value.mac.replace(":", ""))
-    return msgspec.msgpack.encode(
-        _Endpoint(network, container, label, addresses, names, value.unique, mac)
-    )
+    state = value.unique, mac, value.ready, value.term, ceded
+    return msgspec.msgpack.encode(_Endpoint(network, container, label, addresses, names, *state))
 
 
 def printable(text: str) -> str:
@@ -207,14 +209,15 @@ def _decode_value(kind: int, key: str, body: bytes) -> Value | None:
 
 def _decode_endpoint(body: bytes) -> NetworkEndpoint:
     raw = msgspec.msgpack.decode(body, type=_Endpoint)
-    if not all(map(str.isprintable, (raw.network, raw.container, raw.label, *raw.names))):
+    if not all(
+        map(str.isprintable, (raw.network, raw.container, raw.label, *raw.names, *raw.ceded))
+    ):
         raise ValueError("not printable")
     addresses = tuple(
         IPv4Interface(each) if len(each[0]) == 4 else IPv6Interface(each) for each in raw.addresses
     )
-    return NetworkEndpoint(
-        raw.network, raw.container, raw.label, addresses, raw.names, raw.unique, raw.mac.hex(":")
-    )
+    state = raw.unique, raw.mac.hex(":"), raw.ready, raw.term, raw.ceded
+    return NetworkEndpoint(raw.network, raw.container, raw.label, addresses, raw.names, *state)
 
 
 CODEC: Final = Codec[Value](encode_value, _decode_value, frozenset((Kind.CLAIM, Kind.USAGE)))

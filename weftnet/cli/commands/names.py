@@ -1,4 +1,4 @@
-"""Implements ``weft dns-add``, ``dns-remove``, ``dns-lookup`` and ``dns-args``.
+"""Implements ``weft dns-add``, ``dns-remove``, ``dns-claim``, ``dns-lookup`` and ``dns-args``.
 
 ``dns-lookup`` queries the node's DNS server. The other commands use the node's HTTP API.
 
@@ -62,6 +62,15 @@ Examples:
   weft dns-remove 192.0.2.7 -h printer
 """
 
+_CLAIM: Final = """
+Give a container of this host its DNS names, in place of the container with the same name on another
+host. That other container becomes an unused copy. Use this to move a service that has no replicas,
+or when weft status warns of an unused copy.
+
+Examples:
+  weft dns-claim shop-db-1
+"""
+
 _LOOKUP: Final = """
 Resolve a name with this node's DNS server, as containers do. IPv4 addresses come first. For a
 container on an isolated network, give NAME.NETWORK.
@@ -98,7 +107,7 @@ def dns_add(
         check_domain(http_addr, name)
     ident = _EXTERN
     if container is not None:
-        row = _attached(http_addr, container)
+        row = _attached("dns-add", http_addr, container)
         ident = row["Container"]
         addresses = addresses or [each.partition("/")[0] for each in row["Addresses"]]
         if name is None:
@@ -124,6 +133,16 @@ def dns_remove(
     _warn_if_nothing_matches(http_addr, ident, name, addresses)
     for path in [f"/name/{ident}/{address}" for address in addresses] or [f"/name/{ident}"]:
         client.call(http_addr, "DELETE", path, query=query)
+
+
+@app.command("dns-claim", help=_CLAIM)
+def dns_claim(
+    container: Annotated[str, typer.Argument(metavar="CONTAINER")],
+    http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
+) -> None:
+    """Make a container the holder of its names."""
+    ident = _attached("dns-claim", http_addr, container)["Container"]
+    client.call(http_addr, "POST", f"/name/{ident}/claim")
 
 
 @app.command("dns-lookup", help=_LOOKUP)
@@ -318,7 +337,7 @@ def remove_host_names(http_addr: str, address: str) -> None:
             raise
 
 
-def _attached(http_addr: str, container: str) -> dict[str, Any]:
+def _attached(command: str, http_addr: str, container: str) -> dict[str, Any]:
     """Return the record of an attached container."""
     from weftnet.cli.container_ids import matching_ids
 
@@ -326,10 +345,13 @@ def _attached(http_addr: str, container: str) -> dict[str, Any]:
     idents = matching_ids(container, rows)
     found = [row for row in rows if row["Container"] in idents]
     if len(idents) > 1:
-        raise ConfigError(f'dns-add: "{container}" matches {len(idents)} IDs; give a longer prefix')
+        raise ConfigError(
+            f'{command}: "{container}" matches {len(idents)} IDs; give a longer prefix'
+        )
     if not found:
         raise ConfigError(
-            f'dns-add: container "{container}" is not attached; run "weft attach {container}"'
+            f'{command}: container "{container}" is not attached on this host; start it, or run '
+            f'"weft attach {container}"'
         )
     addresses = [address for row in found for address in row["Addresses"]]
     return {"Container": found[0]["Container"], "Addresses": addresses}

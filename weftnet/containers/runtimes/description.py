@@ -79,6 +79,7 @@ class _Config(msgspec.Struct, rename="pascal"):
     domainname: str = ""
     env: list[str] = []
     labels: dict[str, str] = {}
+    stop_signal: str = ""
 
 
 class _RestartPolicy(msgspec.Struct, rename="pascal"):
@@ -93,8 +94,15 @@ class _HostConfig(msgspec.Struct, rename="pascal"):
     restart_policy: _RestartPolicy = msgspec.field(default_factory=_RestartPolicy)
 
 
+class _Health(msgspec.Struct, rename="pascal"):
+    status: str = ""
+
+
 class _State(msgspec.Struct, rename="pascal"):
     error: str = ""
+    running: bool = False
+    paused: bool = False
+    health: _Health = msgspec.field(default_factory=_Health)
 
 
 class Description(msgspec.Struct, rename="pascal"):
