@@ -42,6 +42,7 @@ nav:
       - migrate/hosts.md
       - migrate/kubernetes.md
   - Guides:
+      - guides/service.md
       - guides/members.md
       - guides/peers.md
       - guides/encryption.md

@@ -13,7 +13,7 @@ import msgspec
 
 from bench import stages
 from bench.ciphers import keys, tunnels
-from bench.containers import attach, docker, startup
+from bench.containers import attach, docker, service, startup
 from bench.dns import run as dns
 from bench.environment import Run
 from bench.figures import Figures
@@ -87,6 +87,7 @@ PARTS: Final = {
         Measurement("attach", attach.run),
         Measurement("docker", partial(anyio.run, docker.run)),
         Measurement("startup", partial(anyio.run, startup.run)),
+        Measurement("service", service.run),
     ],
     "node": [
         Measurement("node-start", partial(anyio.run, start.run)),

@@ -7,11 +7,12 @@ from typing import Any
 import pytest
 
 from bench import stages
-from bench.containers import cost, latency, startup
+from bench.containers import cost, latency, service, startup
 from bench.figures import Figures, Target, at_least, at_most
 from bench.node import commands, host_restart
 from bench.stages import Benchmark
 from tests.bench.pages import assert_fills_page
+from tests.systemd.service import Requests
 
 
 def values(figures: Figures) -> dict[str, float]:
@@ -175,6 +176,22 @@ def test_the_worse_direction_counts_for_a_second_worker() -> None:
     assert figures["workers2_over_1_egress"].value == 2
     assert figures["workers2_over_1"].value == 1.75
     assert figures["workers2_over_1"].rounds == [1.5, 2]
+
+
+def test_a_service_counts_all_failures_and_takes_the_worse_withdrawal_of_each_round() -> None:
+    requests = {name: [Requests([0.01, 0.02]), Requests([0.01])] for name in service.OPERATIONS}
+    requests["reboot"][0] = Requests([0.01, 1.5], ["slow"])
+    requests["move"][1] = Requests([0.5, 0.5], ["502", "502"])
+    withdrawn_ms = {"unhealthy": [30, 700], "stop": [500, 40], "dead": [1000, 2000]}
+    figures = service.evaluate(requests, withdrawn_ms)
+    failed = figures["service_failed_requests"]
+    assert (failed.value, failed.rounds, failed.verdict()) == (3, [1, 2], "missed")
+    assert figures["service_requests"].value == 13
+    assert figures["service_slowest_ms"].value == 1500
+    assert figures["name_withdrawn_ms"].rounds == [500, 700]
+    assert figures["name_withdrawn_ms"].verdict() == "missed"
+    assert figures["dead_host_name_ms"].value == 1500
+    assert_fills_page("service", figures)
 
 
 def test_the_gap_of_a_host_is_the_worse_handover_of_each_round() -> None:

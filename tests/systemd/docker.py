@@ -1,13 +1,17 @@
 """Helpers that boot hosts with Debian's Docker service, Compose, and the images of the examples.
 
-There is no registry, so the images are made of the host's own busybox, nginx and Redis.
+There is no registry, so the images are made of the host's own busybox and Redis, and of programs
+that the set-up has installed on this machine.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import shutil
-from collections.abc import Callable, Iterator
+import subprocess
+import tarfile
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
@@ -41,12 +45,9 @@ cp /usr/bin/busybox bin/
 for applet in $(busybox --list); do test -e "bin/$applet" || ln -s busybox "bin/$applet"; done
 tar -c . | docker import - busybox
 """
-SERVER_IMAGES = r"""
+REDIS_IMAGE = r"""
 tar -chP /usr/bin/redis-server $(ldd /usr/bin/redis-server | grep -o '/[^ ]*') |
     docker import --change 'WORKDIR /data' - redis:7
-tar -chP /usr/sbin/nginx $(ldd /usr/sbin/nginx | grep -o '/[^ ]*') /etc/passwd /etc/group \
-    /var/lib/nginx /var/log/nginx --no-recursion /run |
-    docker import --change 'CMD ["nginx", "-g", "daemon off;"]' - nginx
 """
 
 
@@ -81,6 +82,27 @@ def start_docker_host(host: Machine) -> None:
     plugins.mkdir(parents=True)
     shutil.copy(COMPOSE, plugins)
     host.shell(_IMAGES)
+
+
+def import_program(
+    host: Machine,
+    image: str,
+    program: Path,
+    arguments: Sequence[str] = (),
+    directories: Sequence[str] = (),
+) -> None:
+    """Give a host an image that runs a program of this machine, with its libraries."""
+    listed = subprocess.run(["ldd", program], capture_output=True, text=True, check=True).stdout
+    with tarfile.open(host.path("/srv/image.tar"), "w", dereference=True) as archive:
+        archive.add(program, f"usr/bin/{program.name}")
+        for name, path in re.findall(r"(?:(\S+) => )?(/\S+) \(", listed):
+            archive.add(path, f"usr/lib/{name}" if name else path)  # the loader has no name
+        for path in ("/etc/passwd", "/etc/group"):
+            archive.add(host.path(path), path)
+        for path in directories:
+            archive.add(host.path("/srv"), path, recursive=False)
+    entrypoint = f"--change=ENTRYPOINT {json.dumps([program.name, *arguments])}"
+    host.run("docker", "import", entrypoint, "/srv/image.tar", image)
 
 
 def inspect(host: Machine, container: str, field: str) -> str:

@@ -35,6 +35,11 @@ def shell_on(*hosts: Machine, may_fail: bool = False) -> Callable[[Step], str]:
     return run
 
 
+def retrying_curl(*hosts: Machine) -> Callable[[Step], str]:
+    """Return a shell in which curl may fail, so that a replay waits for a service's start."""
+    return lambda step: shell_on(*hosts, may_fail=step.command.startswith("curl"))(step)
+
+
 def follow(host: Machine, commands: list[str], **placeholders: str) -> str:
     """Run commands in /root, each of which has to succeed; return all their output."""
     script = "\n".join(commands)

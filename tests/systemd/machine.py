@@ -214,6 +214,11 @@ class Machine:
         """Whether systemd has started a unit completely."""
         return self.ask("systemctl", "is-active", "--quiet", unit).returncode == 0
 
+    def unplug(self) -> None:
+        """Take the host's port out of the switch, until the host's next boot."""
+        port = f"vb-{self._group}"  # as systemd-nspawn names it
+        subprocess.run([*self._switch.enter, "ip", "link", "set", port, "nomaster"], check=True)
+
     def power_off(self, patience_s: float = 60) -> None:
         """Shut the host down in order; after ``patience_s``, kill all its processes."""
         if self._nspawn is None:

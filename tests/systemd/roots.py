@@ -74,11 +74,11 @@ def equipped() -> str:
 
 @cache
 def with_docker() -> str:
-    """Return the layers of ``equipped`` with Docker, which starts at boot, nginx and Redis."""
+    """Return the layers of ``equipped`` with Docker, which starts at boot, and Redis."""
     script = f"""
-        {_APT} update; {_APT} install --no-install-recommends docker.io nginx redis-server
+        {_APT} update; {_APT} install --no-install-recommends docker.io redis-server
         command -v docker || {_APT} install --no-install-recommends docker-cli  # since Debian 13
-        systemctl disable nginx redis-server
+        systemctl disable redis-server
     """
     return _with_package("docker", _cached_layer(_with_tools(), script))
 

@@ -8,21 +8,25 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
-from tests.docs.pages import Page, Step
+from tests.docs.pages import Page
+from tests.systemd import service
 from tests.systemd.docker import (
     NEEDS_DOCKER_HOSTS,
-    SERVER_IMAGES,
+    REDIS_IMAGE,
     Hosts,
     docker_hosts,
+    import_program,
     inspect,
     on_both,
 )
-from tests.systemd.examples import shell_on
+from tests.systemd.examples import allow_ssh, retrying_curl, shell_on
 from tests.systemd.machine import Machine
 from tests.systemd.streams import check_cached
 from tests.waiting import until_sync
@@ -39,7 +43,7 @@ WAIT_S = 120
 @pytest.fixture(scope="module")
 def hosts(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Hosts]:
     with docker_hosts(tmp_path_factory.mktemp("hosts")) as both:
-        on_both(both, lambda host: host.shell(SERVER_IMAGES))
+        on_both(both, lambda host: host.shell(REDIS_IMAGE))
         yield both
 
 
@@ -163,18 +167,13 @@ def control_pid(host: Machine) -> str:
     return found[1] if found else ""
 
 
-def retrying_curl(hosts: Hosts) -> Callable[[Step], str]:
-    """Return a shell in which curl may fail, so that a replay waits for a service's start."""
-    return lambda step: shell_on(*hosts, may_fail=step.command.startswith("curl"))(step)
-
-
 @pytest.mark.daily
 def test_tutorial(hosts: Hosts) -> None:
     page = Page("start/two-hosts.md")
     (excerpt,) = page.listings("yaml")
     assert excerpt in hosts[0].path(EXAMPLE).read_text()
     try:
-        page.replay(retrying_curl(hosts))
+        page.replay(retrying_curl(*hosts))
         for host in hosts:
             assert "weave" not in host.shell("docker network ls; ip link")
     finally:
@@ -237,8 +236,8 @@ def test_networks_of_the_guide(hosts: Hosts, counter: Counter, listing: int) -> 
         "server": {"image": "busybox", "command": "httpd -f -h /etc", "hostname": "served"},
         "client": {"image": "busybox", "command": "wget -qO- http://server.shop/hostname"},
     }
-    for service in services.values():
-        service["networks"] = [("default", "back")[listing]]
+    for each in services.values():
+        each["networks"] = [("default", "back")[listing]]
     networks = (Page("guides/docker.md"), Page("guides/networks.md"))[listing].listings("yaml")[0]
     for host in hosts:
         host.write("/root/shop/compose.yaml", f"services: {json.dumps(services)}\n{networks}")
@@ -252,21 +251,81 @@ def test_networks_of_the_guide(hosts: Hosts, counter: Counter, listing: int) -> 
     assert "shop" not in first.run("docker", "network", "ls")
 
 
-@pytest.mark.usefixtures("counter")
-def test_reverse_proxy(hosts: Hosts) -> None:
-    page = Page("guides/networks.md", "One reverse proxy for several projects")
-    texts = (*page.listings("yaml"), *page.listings("nginx"))
-    for host in hosts:
-        for name, text in zip(("site.yaml", "proxy.yaml", "nginx.conf"), texts, strict=True):
-            host.write(f"/root/{name}", text)
+@pytest.fixture
+def shop(hosts: Hosts, counter: Counter) -> Iterator[Hosts]:
+    """Run the replicas and the proxy of the guide to services."""
+    if not service.NGINX.exists():
+        pytest.skip("needs nginx, which micromamba installs")
     try:
-        page.replay(retrying_curl(hosts))
-        other = address_of(hosts[1], "blog-db-1", "blog_default")
-        probe = ("docker", "exec", "shop-web-1", "nc", "-w", "1", other, "80")
-        assert hosts[0].ask(*probe).stderr.startswith("nc:")
+        service.start(hosts)
+        yield hosts
     finally:
-        down = "for each in edge blog shop; do docker compose -p $each down --timeout 0; done"
-        on_both(hosts, lambda host: host.shell(f"{down}; docker network rm proxy"))
+        on_both(hosts, service.remove)
+
+
+def sign_page(host: Machine) -> None:
+    """Make a host's replica respond with the name of the host."""
+    host.run("docker", "exec", "shop-app-1", "sh", "-c", f"echo {host.name} >/tmp/index.html")
+
+
+def test_replicas_behind_a_proxy(shop: Hosts) -> None:
+    first, second = shop
+    on_both(shop, sign_page)
+    until_sync(lambda: service.responses(second) == {"host1", "host2"}, "both replicas")
+    probe = ("nc", "-w", "1", address_of(first, "shop-db-1", "shop_default"), "6379")
+    refused = first.ask("docker", "run", "--rm", "--net=proxy", "busybox", *probe)
+    assert refused.stderr.startswith("nc:")
+
+
+@pytest.mark.daily
+def test_replicas_are_updated_and_moved(shop: Hosts) -> None:
+    first, second = shop
+    with service.requesting(first) as requests:
+        service.follow(shop, "Update")
+        assert service.responses(second) == {"version 2"}
+        service.follow(shop, "Move a replica")
+    assert requests.failures == []
+    assert "shop-app" not in second.run("docker", "ps", "--all")
+
+
+@pytest.mark.daily
+def test_a_database_is_moved(shop: Hosts) -> None:
+    first, second = shop
+    allow_ssh(first, second)
+    first.run("ssh", second.address, "true")  # the first login prints a warning
+    second.shell("docker compose -p shop down --timeout 0")  # as the preceding section leaves it
+
+    def ask(query: str) -> str:
+        client = f"echo {query} | nc -w 2 db 6379"
+        return first.ask("docker", "exec", "shop-app-1", "sh", "-c", client).stdout
+
+    until_sync(lambda: "+OK" in ask("SET fruit pear"), "the database")
+    service.follow(shop, "Move a database")
+    assert "shop-db" not in first.run("docker", "ps", "--all")
+    until_sync(lambda: "pear" in ask("GET fruit"), "the moved data")
+
+
+@pytest.mark.daily
+def test_prometheus_discovers_each_replica(shop: Hosts) -> None:
+    first, _ = shop
+    if not (promtool := shutil.which("promtool")):
+        pytest.skip("needs promtool")
+    on_both(shop, sign_page)
+    import_program(first, "promtool", Path(promtool))
+    first.write(
+        "/root/prometheus.yml", service.GUIDE.section("Monitor each replica").listings("yaml")[0]
+    )
+    found = first.shell(
+        "docker run --rm --net=proxy -v /root/prometheus.yml:/prometheus.yml promtool"
+        " check service-discovery --timeout=5s /prometheus.yml shop"
+    )
+    targets = sorted(each["labels"]["instance"] for each in json.loads(found))
+    assert targets == [f"shop-app-1.proxy.{host.name}.host.weave.local:80" for host in shop]
+    for host, target in zip(shop, targets, strict=True):
+        assert (
+            first.shell(f"docker run --rm --net=proxy busybox wget -qO- {target}")
+            == f"{host.name}\n"
+        )
 
 
 @pytest.mark.daily

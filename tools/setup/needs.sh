@@ -84,6 +84,10 @@ need_newer_programs() {
     prefixes[build/conda]="docker-compose=5.5.1 podman=5.8.2 netavark=1.17.2 aardvark-dns=1.16.0 kubernetes-helm=4.2.0"
 }
 
+need_nginx() { # Debian's cannot resolve the servers of an upstream group at run time
+    prefixes[build/nginx]="nginx=1.31.1"
+}
+
 add_needs() {
     local lab=(iproute2 iputils-ping ethtool:ethtool nftables:nft)
     local cluster=(iptables:iptables kmod:modprobe openssl:openssl)
@@ -105,7 +109,8 @@ add_needs() {
         need_tree dev bench
         need_docker
         need_newer_programs
-        add_needs package # the measurement host-restart boots hosts with the package
+        need_nginx
+        add_needs package # the measurements host-restart and service boot hosts with the package
         required+=("${servers[@]}" debootstrap:debootstrap)
         unpacked+=(systemd-container:systemd-nspawn 'libsystemd-shared?')
         ;;
@@ -156,9 +161,11 @@ add_needs() {
         add_needs test-bare
         need_tree dev
         need_newer_programs
+        need_nginx
         prefixes[build/rhel9]="sysroot_linux-${cpu#x86_}=$oldest_glibc" # the C library of AlmaLinux 9
         required+=(golang-go:go iproute2 rpm:rpm tcpdump:tcpdump)
         unpacked+=(busybox-static systemd-container:systemd-nspawn 'libsystemd-shared?')
+        unpacked+=(prometheus:prometheus 'promtool?:promtool')
         ;;
     test-delivery)
         add_needs release
