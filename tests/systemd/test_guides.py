@@ -306,10 +306,10 @@ def test_dns(hosts: list[Machine]) -> None:
 def test_host_access(hosts: list[Machine]) -> None:
     (host,) = hosts
     host.shell("echo 1 >/proc/sys/net/ipv4/ip_forward; weft launch --detach")
-    expose, *others = Page("guides/host-access.md").commands()
+    expose, hide, *_ = Page("guides/host-access.md", "The default network").commands()
     address = follow(host, [expose]).strip()
     assert f"inet {address}/12" in host.shell("ip address show weave")
-    follow(host, others)
+    follow(host, [hide])
     assert address not in host.shell("ip address show weave")
 
 

@@ -84,19 +84,28 @@ class _Handlers:
         """Allocate addresses by their SPECs or networks, and expose them."""
         form = await _form(request)
         done: list[Interface] | None = None
+        before = set(self._addresses.routed[self._addresses.own])
         chosen = self._named().exposing(form.networks) if form.networks else nullcontext(form.specs)
         async with chosen as specs:
             with caller_of(request).while_present():
                 done = await self._addresses.expose(specs, form.access)
+        # Only a new address counts, since a server may repeat the command at each boot.
+        if self._networks is not None and not before.issuperset(done or ()):
+            await self._networks.service.fetch_records()
+            await self._networks.service.become_client()
         return Response(status_code=_CLIENT_GONE) if done is None else _addresses(request, done)
 
     async def hide(self, request: Request) -> Response:
         """Hide addresses by their SPECs or networks, and release them."""
         form = await _form(request)
         specs = self._named().specs_of(form.networks) if form.networks else form.specs
+        networks = self._networks
+        is_client = networks is not None and networks.service.name in networks.service.clients()
         hidden = await self._addresses.hide(specs)
-        if self._networks is not None:
-            await self._networks.drop_hidden()
+        if networks is not None:
+            await networks.drop_hidden()
+            if is_client:
+                await networks.service.become_client()
         return _addresses(request, hidden)
 
     async def exposed(self, _: Request) -> Response:

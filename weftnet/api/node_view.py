@@ -123,6 +123,8 @@ class NodeView(msgspec.Struct, frozen=True):
     docker: DriverView | None = None
     #: None if the node has no networks by name.
     networks: KnownNetworks | None = None
+    #: The hosts whose absence is no fault; see :mod:`weftnet.networks.core`.
+    clients: frozenset[PeerName] = frozenset()
     #: None without host keys.
     members: MembersView | None = None
     plan: AddressPlan = IPV4_ONLY

@@ -93,4 +93,8 @@ DbPrefix = Annotated[str, _parameter(common.DB_PREFIX)]
 HostRoot = Annotated[str, _parameter(common.HOST_ROOT)]
 ControlSocket = Annotated[Path, _parameter(common.CONTROL_SOCKET)]
 HttpAddr = Annotated[str, _parameter(common.HTTP_ADDR._replace(help="Where to reach the node."))]
+Networks = Annotated[
+    list[str] | None,
+    typer.Option("--network", metavar="NAME", help="Name of a network. Repeatable."),
+]
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON.")]

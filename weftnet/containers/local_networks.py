@@ -30,7 +30,7 @@ from weftnet.base.text import list_some
 from weftnet.containers.attaching import ADDRESSES_MAX
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.records import Attachment
-from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkRequest
+from weftnet.contract.networks import DEFAULT_NETWORK, EXPOSE_USER, NamedNetwork, NetworkRequest
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet
 from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.host.firewall.ports import Published
@@ -40,7 +40,6 @@ from weftnet.networks.service import NetworkService
 ATTACH: Final = "attach"
 CNI: Final = "cni"
 PODMAN: Final = "podman"
-EXPOSE: Final = "expose"
 _PAUSE_S: Final = 0.2
 _JOIN_S: Final = 5.0
 _ID_SHOWN_LEN: Final = 12
@@ -166,7 +165,7 @@ class NetworkReferences:
         Raises:
             ConfigError: the host or its containers are on the network, or podman still has it.
         """
-        if EXPOSE in self.service.users().get(name, ()):
+        if EXPOSE_USER in self.service.users().get(name, ()):
             raise ConfigError(f"this host is exposed there; run 'weft hide --network {name}' first")
         for check in self.before_removal:
             await check(name)
@@ -201,17 +200,17 @@ class NetworkReferences:
                 for name in (each for each in names if each != DEFAULT_NETWORK):
                     pins.enter_context(self.pinned(name))
                     if (await self.service.find(name)).isolated:
-                        await self.acquire(NetworkRequest(name), EXPOSE)
+                        await self.acquire(NetworkRequest(name), EXPOSE_USER)
                 yield self.specs_of(names)
         finally:
             await self.drop_hidden()
 
     async def drop_hidden(self) -> None:
         """Drop the networks in which the host is no longer exposed. Raises ConfigError."""
-        for name in [name for name, users in self.service.users().items() if EXPOSE in users]:
+        for name in [name for name, users in self.service.users().items() if EXPOSE_USER in users]:
             subnets = {each.subnet for each in self.service.named(name)}
             if not self._pins[name] and subnets.isdisjoint(self.subnets_of(self._exposed)):
-                await self.service.drop(name, EXPOSE)
+                await self.service.drop(name, EXPOSE_USER)
 
     # --- weft attach -----------------------------------------------------------------------------
 

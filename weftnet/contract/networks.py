@@ -19,6 +19,8 @@ from weftnet.base.names import PeerName
 
 #: The name of the default subnet's network. No record is stored for it, and it is not isolated.
 DEFAULT_NETWORK: Final = "weave"
+#: The user that holds a network's reference while the host is exposed in it.
+EXPOSE_USER: Final = "expose"
 #: The file with a copy of the host's networks, next to the control socket.
 NETWORKS_COPY: Final = "networks.json"
 #: The search domain of podman's containers.

@@ -88,6 +88,7 @@ class Subsystems:
             members=None if self.members is None else self.members.view(),
             ipam=None if self.ipam is None else self.ipam.view(),
             networks=known,
+            clients=frozenset() if networks is None else networks.clients(),
             host=replace(host, warnings=(*host.warnings, *warnings)),
             containers=self.containers.view(),
             docker=None if self.docker is None else self.docker.view(),

@@ -220,7 +220,7 @@ def _forwarding(options: DoctorOptions) -> list[Check]:
         [*closed_forwarding(options.bridge, options.plan.families)],
     )
     if closed and options.node and code not in (each.code for each in from_report(options.node)):
-        return [Check(name, OK, f"{closed[0][0]} is 0, which is enough until the host is exposed")]
+        return [Check(name, OK, f"{closed[0][0]} is 0, so the host is no gateway")]
     found = [
         Check(
             name,

@@ -51,8 +51,9 @@ def _docker_driver(node: dict[str, Any]) -> list[Check]:
     except msgspec.ValidationError:  # the node has no driver
         return faults
     # The systemd unit creates Docker's plugin directory on every host. The driver therefore waits
-    # for Docker even where Docker is not installed, which is no fault.
-    if not (driver.connected or driver.networks or shutil.which("dockerd")):
+    # for Docker even where Docker is not installed, which is no fault. Nor does a client need it.
+    is_needed = not node.get("Client") and (driver.networks or shutil.which("dockerd"))
+    if not (driver.connected or is_needed):
         return faults
     remedy = "start Docker; if it runs, let it listen on /var/run/docker.sock"
     return faults or [either(driver.connected, name, driver.summary, driver.summary, WARN, remedy)]

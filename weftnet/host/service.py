@@ -508,8 +508,10 @@ class HostService:
 
     def _routes(self) -> bool:
         """Return whether containers may send or receive packets through the host's routing."""
+        # A host without containers is exposed for its own programs, unless it does not masquerade.
+        routed = self.addresses.routed.values()
         return bool(
-            any(self.addresses.routed.values())
+            any(self._ports or not masquerade for each in routed for masquerade in each.values())
             or self.addresses.networks.joined
             or self._outbound
             or any(self._publisher.desired.values())

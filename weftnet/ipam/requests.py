@@ -100,6 +100,24 @@ class Delete(Request[None]):
         allocator.shares.return_unused()
 
 
+class GiveBack(Request[None]):
+    """A request to give all free addresses to ``heirs``. It does nothing if none is reachable."""
+
+    heirs: frozenset[int]
+
+    def start(self, allocator: Allocator, _now: float) -> None:
+        """Grant each run of free addresses to an heir, if possible to a host of its network."""
+        context, state = allocator.context, allocator.context.state
+        heirs = sorted(filter(context.peers.stays, self.heirs))
+        if heirs and (runs := list(state.space.spare_runs(state.universe, None))):
+            for run in runs:
+                network = context.subnets.around(run)
+                hosts = set() if network is None else set(map(int, network.hosts))
+                state.grant(run, next(filter(hosts.__contains__, heirs), heirs[0]))
+            context.out.broadcast(runs)
+        context.out.respond(self, None)
+
+
 class Reassign(Request[None]):
     """A request to move an address from ``ident`` to ``to``. It may fail with NotHeldError."""
 

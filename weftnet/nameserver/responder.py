@@ -135,7 +135,7 @@ class Responder:
         self._ttl = ttl
         self._rng = rng
         self._prefer_local = prefer_local
-        self._networks = networks
+        self.networks = networks
         self._suffixes = (_wire(domain).lower(), _wire(_IN_ADDR), _wire(_IP6))
         self._cache: dict[bytes, bytes | RotatingResponse] = {}
         self._cache_bytes = 0
@@ -324,7 +324,7 @@ class Responder:
         if (address := _address_of(question.name)) is None:
             return None
         if not (found := self._names_at(address)):
-            is_ours = any(address in network for network in self._networks)
+            is_ours = any(address in network for network in self.networks)
             return _Lookup(dns.rcode.NXDOMAIN) if is_ours else None
         if question.rdtype != dns.rdatatype.PTR:
             return _Lookup(dns.rcode.NOERROR)

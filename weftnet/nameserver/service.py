@@ -57,6 +57,7 @@ from weftnet.nameserver.hosts import hosts_of
 from weftnet.nameserver.listeners import Listeners
 from weftnet.nameserver.local import EndpointNames, Host, Idents, LocalNames
 from weftnet.nameserver.namespaces import NamespaceServers
+from weftnet.nameserver.resolved import ResolvedLink
 from weftnet.nameserver.resolvers import HostResolvers
 from weftnet.nameserver.responder import Responder, ScopedResponder
 from weftnet.nameserver.scopes import Scopes
@@ -65,6 +66,7 @@ from weftnet.nameserver.status import NO_ADDRESS, NamesView
 from weftnet.nameserver.store import NameStore
 from weftnet.nameserver.table import all_entries
 from weftnet.networks.endpoints import EndpointChange
+from weftnet.options.common import DEFAULT_DOMAIN
 from weftnet.options.node import NameOptions
 
 #: Time for which changes are collected before they are gossiped.
@@ -172,6 +174,7 @@ class NameService:
             redirects=redirects,
             learning=self.learning,
         )
+        self._resolved = ResolvedLink(settings.bridges[0])
         self._scopes, self._files = scopes, files
         self._unscoped = Responder(
             self._directory,
@@ -223,6 +226,9 @@ class NameService:
                 ):
                     tasks.start_soon(keep_running, name, task)
                 tasks.start_soon(self.local.saver.run)
+                # A domain of the user's choice may have other names, which the host still needs.
+                if self.domain.text == DEFAULT_DOMAIN:
+                    tasks.start_soon(self._resolved.rounds.run)
                 task_status.started()
                 await self._reconciler.run()
 
@@ -400,6 +406,10 @@ class NameService:
         def networks_changed() -> None:
             nonlocal known
             listed = networks.networks()
+            # systemd-resolved sends the reverse queries for the bridge's subnets to the node, so
+            # they must not be forwarded back to it.
+            custom = map(self._settings.plan.networks, (e.subnet for e in networks.own() if e.slot))
+            self._unscoped.networks = (*self._settings.networks, *chain.from_iterable(custom))
             now = {(each.name, each.subnet, each.isolated, each.internal) for each in listed}
             now_enforced = {(each.name, each.subnet) for each in networks.enforced()}
             if {*now, *now_enforced} != known:
@@ -508,6 +518,9 @@ class NameService:
         ]
         own = {*self._on_bridges[0], *self._on_networks}
         await self._listeners.sync(self._settings.listen or default, own, tasks)
+        served = (host for host, port in self._listeners.addresses if host in own and port == PORT)
+        self._resolved.server = next(served, "")
+        self._resolved.rounds.request()
 
     async def _gossip_updates(self) -> None:
         """Gossip the changes in batches."""

@@ -18,6 +18,8 @@ This package uses these terms:
 - An *unaware* peer knows no networks: it runs Weave Net, is on Kubernetes, or has no address range.
   While there is one, a host *remembers* each open network that it removes, since that peer may
   still have it.
+- A *client* is a host that has no containers, and owns no addresses except those at which it is
+  exposed, such as an administrator's machine. The network loses nothing while a client is off.
 - The *ring* is IPAM's table of which peer owns which part of the address range. A *custom subnet*
   lies outside that range. A block of the range, its *slot*, represents the subnet's *window* in the
   ring (:mod:`weftnet.base.custom_subnets`).
@@ -40,9 +42,9 @@ from weftnet.base.log import kv
 from weftnet.base.names import PeerName
 from weftnet.base.signals import Signal
 from weftnet.contract.features import Feature
-from weftnet.contract.networks import NamedNetwork, NetworkEndpoint, NetworkRequest
+from weftnet.contract.networks import EXPOSE_USER, NamedNetwork, NetworkEndpoint, NetworkRequest
 from weftnet.ipam.address import Cidr, Range
-from weftnet.ipam.idents import NETWORK_IDENT, exposed_bridge
+from weftnet.ipam.idents import EXPOSE_IDENT, NETWORK_IDENT, exposed_bridge
 from weftnet.ipam.rangeset import RangeSet
 from weftnet.ipam.ring.ring import Ring
 from weftnet.ipam.store import Allocation, RingEntry
@@ -109,6 +111,7 @@ class LocalUsage:
         #: The ranges that this host owns in the ring. Call :meth:`reclassify` after changing them.
         self.owned = RangeSet()
         self._catalogue = catalogue
+        self._is_client = False
         self._own: dict[Cidr, Settings] = {}
         self._allocations: dict[int, Allocation] = {}
         self._attached: dict[object, list[tuple[int, int]]] = {}
@@ -141,6 +144,11 @@ class LocalUsage:
         """Return whether a container is attached to a subnet."""
         return any(each == subnet for _, each in self._interfaces.values())
 
+    def is_bare(self) -> bool:
+        """Return whether the host uses no addresses except those at which it is exposed."""
+        idents = (each.ident for each in self._allocations.values())
+        return not self._interfaces and all(ident == EXPOSE_IDENT for ident in idents)
+
     def reclassify(self, own: Iterable[Settings]) -> None:
         """Classify all addresses again after the networks changed; this host now has ``own``."""
         self._own = {one.subnet: one for one in own}
@@ -170,6 +178,9 @@ class LocalUsage:
                     tuple(foreign_addresses[:LIST_MAX]),
                     is_unnamed,
                 )
+        if self._is_client:
+            whole = self._catalogue.space.universe
+            found[str(whole)] = Usage(whole, client=True)
         return found
 
     def _owned_in(self, network: Settings) -> list[Range]:
@@ -189,7 +200,9 @@ class LocalUsage:
         return next((one for one in named if one.isolated and one.subnet == subnet), None)
 
     def _classify(self, addrs: Iterable[int]) -> bool:
-        has_changed = False
+        was_client, used = self._is_client, len(self._allocations)
+        self._is_client = used > 0 and self.is_bare() and sum(r.size for r in self.owned) <= used
+        has_changed = self._is_client != was_client
         for addr in addrs:
             roles = self._roles_of(addr)
             has_changed |= roles != self._roles.pop(addr, [])
@@ -255,6 +268,7 @@ class NetworkCore:
         self.endpoints_changed = self._endpoints.changed
         self.catalogue = Catalogue(space)
         self.networks: dict[Settings, NamedNetwork] = {}
+        self.clients: frozenset[PeerName] = frozenset()
         self.endpoints = self._endpoints.of_hosts
         #: The networks of this host, each with its users.
         self.own: dict[Settings, frozenset[str]] = {}
@@ -420,6 +434,10 @@ class NetworkCore:
         if self.catalogue.lost_to:
             self._wake()
 
+    def is_bare(self) -> bool:
+        """Return whether this host has addresses and networks only through ``weft expose``."""
+        return self._usage.is_bare() and all(each == {EXPOSE_USER} for each in self.own.values())
+
     def set_endpoints(
         self, endpoints: Iterable[NetworkEndpoint], containers: Collection[str] | None = None
     ) -> None:
@@ -545,7 +563,10 @@ class NetworkCore:
                 for named in catalogue.by_name.values()
                 for one in named
             }
-            if self.networks != known:
+            of_range = catalogue.usages.get(catalogue.space.universe, {})
+            clients = frozenset(host for host, usage in of_range.items() if usage.client)
+            if self.networks != known or clients != self.clients:
+                self.clients = clients
                 self.changed.emit()
         self._endpoints.publish()
 

@@ -14,6 +14,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 import anyio
+from msgspec.structs import replace
 
 from weftnet.base.errors import AllocationError, ConfigError
 from weftnet.base.ip import Interface
@@ -24,9 +25,16 @@ from weftnet.base.reconciler import Reconciler, keep_running
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Notification, Trigger
 from weftnet.contract.features import Feature
-from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkEndpoint, NetworkRequest
+from weftnet.contract.networks import (
+    DEFAULT_NETWORK,
+    EXPOSE_USER,
+    NamedNetwork,
+    NetworkEndpoint,
+    NetworkRequest,
+)
 from weftnet.contract.warnings import NodeWarning
 from weftnet.ipam.mapping import cidr_of
+from weftnet.ipam.requests import GiveBack
 from weftnet.ipam.service import IpamService
 from weftnet.ipam.store import Allocation, IpamChange
 from weftnet.mesh.interface import Mesh, mesh_without_peers
@@ -115,7 +123,7 @@ class NetworkService:
         self.endpoints_changed = core.endpoints_changed
         self.custom = CustomNetworks(addresses.plan, core, self._mesh, node and node.check_routes)
         self.changed.connect(self.custom.update)
-        self.changed.connect(lambda: addresses.set_networks(self.networks()))
+        self.changed.connect(self._update_allocator)
         if node is not None:
             self._follow(node.ipam)
         core.refresh()
@@ -134,7 +142,9 @@ class NetworkService:
         name, core = request.name, self._core
         if name == DEFAULT_NETWORK or not (request.isolated or is_name(name)):
             subnet = request.subnet or self._addresses.default_subnet
-            if self._node is not None and subnet == self._addresses.default_subnet:
+            # The node creates Docker's default network by itself, so a client may have it too.
+            wants_share = subnet == self._addresses.default_subnet and self.name not in core.clients
+            if self._node is not None and wants_share:
                 self._node.ipam.take_default_share()
             return NamedNetwork(name, subnet, request.gateway, isolated=False)
         async with self._names.hold(name):
@@ -256,6 +266,15 @@ class NetworkService:
         """Announce whether this node enforces isolation. If it does not, every node warns."""
         self._mesh.offer(Feature.UNFILTERED, when=not can_isolate)
 
+    def clients(self) -> frozenset[PeerName]:
+        """Return the hosts that are clients, including those that are off."""
+        return self._core.clients
+
+    async def become_client(self) -> None:
+        """Give this host's free addresses to hosts with containers, unless it has some itself."""
+        if self._core.is_bare():
+            await self._addresses.submit(GiveBack(frozenset(map(int, self._core.endpoints))))
+
     # --- endpoints -------------------------------------------------------------------------------
 
     def set_endpoints(
@@ -341,6 +360,15 @@ class NetworkService:
 
     # --- inside ----------------------------------------------------------------------------------
 
+    def _update_allocator(self) -> None:
+        """Pass the networks to the allocator, each with only the hosts that need a share of it."""
+        clients = self._core.clients - {self.name}
+        exposed = {name: {self.name} for name, by in self.users().items() if by == {EXPOSE_USER}}
+        self._addresses.set_networks(
+            replace(each, hosts=each.hosts.difference(clients, exposed.get(each.name, ())))
+            for each in self.networks()
+        )
+
     def _follow(self, ipam: IpamService) -> None:
         def committed(change: IpamChange) -> None:
             self._core.allocated(*self.custom.in_addresses(change))
@@ -393,9 +421,10 @@ class NetworkService:
         async with self._writing:
             # Decide again, since another network may have taken the subnet in the meantime.
             network, changes = self._core.acquire(request, user)
-            is_new = network not in self._core.own
+            is_new = self._core.own.get(network, frozenset()) <= {EXPOSE_USER}
             await self._commit(changes)
-        if is_new and network.isolated:
+        if is_new and network.isolated and user != EXPOSE_USER:
+            self._update_allocator()
             await self._addresses.take_share(self._core.networks[network].subnet, request.ip_range)
         return network
 

@@ -139,7 +139,8 @@ class Usage(msgspec.Struct, frozen=True, omit_defaults=True):
     have on this host, and ``gateway`` says that one of them has the gateway address.
 
     ``foreign_addresses`` lie in the subnet, but belong to interfaces that are not on the network.
-    ``unnamed`` says that the host uses the subnet without any network.
+    ``unnamed`` says that the host uses the subnet without any network. ``client`` is set in the
+    record for the whole range, by a host that has no address but those at which it is exposed.
     """
 
     subnet: Cidr
@@ -148,6 +149,7 @@ class Usage(msgspec.Struct, frozen=True, omit_defaults=True):
     gateway: bool = False
     foreign_addresses: tuple[_Address, ...] = msgspec.field(default=(), name="outsiders")
     unnamed: bool = False
+    client: bool = False
 
     def __post_init__(self) -> None:
         _check_subnet(self.subnet)

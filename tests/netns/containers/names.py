@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 from tests.netns.support import http_get
@@ -9,10 +10,19 @@ from weftnet.lab.guest import Guest
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.node import Node
+from weftnet.lab.process import Process
 
 #: A server on each host that knows all names of example.org, as the host's own resolver would be.
 UPSTREAM = "127.0.0.3"
 FOREIGN = "192.0.2.7"
+PACKAGES = Path(__file__).resolve().parents[3] / "build" / "packages"
+#: Ubuntu has it installed. On Debian the set-up of the tests unpacks it.
+RESOLVED = shutil.which(
+    "systemd-resolved",
+    path=f"/usr/lib/systemd:{PACKAGES}/systemd-resolved/lib/systemd"
+    f":{PACKAGES}/systemd-resolved/usr/lib/systemd",
+)
+STUB = "/run/systemd/resolve/stub-resolv.conf"
 
 
 def write(directory: Path, name: str, text: str) -> None:
@@ -32,6 +42,25 @@ def start_upstream(host: Host, upstream: str = UPSTREAM) -> None:
         f"--host-record=www.example.org,{FOREIGN}",
         "--local=/example.org/",
     )
+
+
+def start_resolved(host: Host, server: str, domains: str = "") -> Process:
+    """Start systemd-resolved, for which only this host has its user and its directories."""
+    assert RESOLVED is not None
+    script = """set -e
+        for file in passwd group; do
+            [ ! -e /run/$file ] || continue  # it was started before
+            grep -v ^systemd-resolve: /etc/$file > /run/$file
+            echo systemd-resolve:x:990:$([ $file = group ] || echo 990::/:/bin/false) >> /run/$file
+            mount --bind /run/$file /etc/$file
+        done
+        mkdir -p /run/systemd/resolved.conf.d /run/systemd/resolve
+        chown systemd-resolve: /run/systemd/resolve
+        cd /run/systemd/resolved.conf.d
+        printf '[Resolve]\\nDNS=%s\\nDomains=%s\\n' $1 "$2" > 1.conf
+        exec "$0"
+    """
+    return host.spawn("sh", "-c", script, RESOLVED, server, domains)
 
 
 async def follow(client: Node, host: Host) -> None:

@@ -25,11 +25,14 @@ from tests.migration.bolt_file import CONTAINER, VALUES, bolt_file
 from tests.nameserver.probe import ANSWERED, DROPPED, probing
 from tests.netns.containers.names import (
     FOREIGN,
+    RESOLVED,
+    STUB,
     UPSTREAM,
     dig,
     names_of,
     new_container,
     resolv_conf,
+    start_resolved,
     start_upstream,
 )
 from tests.netns.node.successors import RANGE, start, weave_net_was_here
@@ -40,18 +43,9 @@ from weftnet.base.standby import WITHDRAW
 from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 from weftnet.lab.node import Node
-from weftnet.lab.process import CommandError, Process
+from weftnet.lab.process import CommandError
 
 pytestmark = netns()
-
-PACKAGES = Path(__file__).resolve().parents[3] / "build" / "packages"
-#: Ubuntu has it installed. On Debian the set-up of the tests unpacks it.
-RESOLVED = shutil.which(
-    "systemd-resolved",
-    path=f"/usr/lib/systemd:{PACKAGES}/systemd-resolved/lib/systemd"
-    f":{PACKAGES}/systemd-resolved/usr/lib/systemd",
-)
-STUB = "/run/systemd/resolve/stub-resolv.conf"
 
 
 async def start_names(host: Host, *options: str, peers: Sequence[str] = ()) -> None:
@@ -149,25 +143,6 @@ async def test_programs_of_alpine_find_names(tmp_path: Path) -> None:
         assert (unknown.returncode, unknown.stdout) == (1, "Name does not resolve\n")
 
 
-def start_resolved(host: Host, server: str) -> Process:
-    """Start systemd-resolved, for which only this host has its user and its directories."""
-    assert RESOLVED is not None
-    script = """set -e
-        for file in passwd group; do
-            [ ! -e /run/$file ] || continue  # it was started before
-            grep -v ^systemd-resolve: /etc/$file > /run/$file
-            echo systemd-resolve:x:990:$([ $file = group ] || echo 990::/:/bin/false) >> /run/$file
-            mount --bind /run/$file /etc/$file
-        done
-        mkdir -p /run/systemd/resolved.conf.d /run/systemd/resolve
-        chown systemd-resolve: /run/systemd/resolve
-        cd /run/systemd/resolved.conf.d
-        printf '[Resolve]\\nDNS=%s\\nDomains=~weave.local\\n' $1 > 1.conf
-        exec "$0"
-    """
-    return host.spawn("sh", "-c", script, RESOLVED, server)
-
-
 @pytest.mark.skipif(RESOLVED is None, reason="systemd-resolved is not installed")
 async def test_with_systemd_resolved() -> None:
     async with Lab(1, containers=0) as lab:
@@ -181,7 +156,7 @@ async def test_with_systemd_resolved() -> None:
         assert await dig(web, "www.example.org") == [FOREIGN]
         # the host now asks the node for everything, which asks the host
         await resolved.stop()
-        start_resolved(host, gate)
+        start_resolved(host, gate, "~weave.local")
 
         async def asks_the_node() -> bool:
             return await dig(host, "@127.0.0.53", "web.weave.local") == [web.ipv4]

@@ -28,9 +28,7 @@ from prometheus_client.registry import Collector
 from weftnet.api.node_view import NodeView
 from weftnet.api.views.connections import count_routes, own_connections, peer_paths
 from weftnet.api.views.printable import printable
-from weftnet.api.views.warnings import warnings
-from weftnet.base.ip import split_host_port
-from weftnet.base.log import NICKNAMES
+from weftnet.api.views.warnings import known_hosts, warnings
 from weftnet.containers.attachments import BUCKETS_S, AttachmentsView
 from weftnet.contract.counters import DROP_REASONS, Counter
 from weftnet.contract.ipc import RouterReport
@@ -261,33 +259,12 @@ def _peer_warnings(view: NodeView, found: Iterable[NodeWarning]) -> Metric:
     for each in found:
         if each.about and each.code.severity is not Severity.INFO:
             about.setdefault(each.code, set()).update(each.about)
-    known = _known_hosts(view) if about else {}
+    known = known_hosts(view) if about else {}
     for code, hosts in about.items():
         labels = {known.get(each, ("", each)) for each in hosts}
         for name, nick in sorted(labels)[:_HOSTS_MAX]:  # Sort, so all nodes list the same hosts.
             family.add_metric((name, printable(nick), code), 1)
     return family
-
-
-def _known_hosts(view: NodeView) -> dict[str, tuple[str, str]]:
-    """Return the name and nickname of each present and former peer.
-
-    The keys are the peer's name, its last address with port, and its IP address if no other peer
-    has the same.
-    """
-    remembered = {str(peer): addr for peer, addr in view.membership.remembered.items()}
-    nicks = [(name, NICKNAMES.of(name)) for name in remembered]
-    nicks += ((str(one.peer), one.nick) for one in (view.ipam.status.shares if view.ipam else ()))
-    nicks += (
-        (one.name, one.current_nick) for one in (view.members.members if view.members else ())
-    )
-    nicks += ((one.name, one.nick) for one in view.membership.peers)
-    ips = {name: split_host_port(addr)[0] for name, addr in remembered.items()}
-    known = {name: (name, ips.get(name, name)) for name, _ in nicks}
-    known |= {name: (name, nick) for name, nick in nicks if nick}
-    users = Tally(ips.values())
-    known |= {addr: known[name] for name, addr in remembered.items()}
-    return known | {ip: known[name] for name, ip in ips.items() if users[ip] == 1}
 
 
 def _members(view: MembersView) -> Iterator[Metric]:

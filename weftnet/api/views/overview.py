@@ -154,7 +154,8 @@ def _hosts(
     own = own_connections(view)
     found = {host.key: host for host in (_here(view), *_peers(view, own, traffic))}
     for name, nick in _absent(view, members):
-        found.setdefault(name, Host(name, _nick(name, nick), State.UNREACHABLE))
+        if PeerName.parse(name) not in view.clients:
+            found.setdefault(name, Host(name, _nick(name, nick), State.UNREACHABLE))
     remembered = {str(name): address for name, address in view.membership.remembered.items()}
     likely = {each.likely_name: printable(each.address) for each in own if each.likely_name}
     hosts = [
@@ -165,9 +166,8 @@ def _hosts(
         )
         for name, host in found.items()
     ]
-    hosts += _unreached(
-        own, {address for host in hosts for address in (host.address, remembered.get(host.key, ""))}
-    )
+    keys = (*found, *map(str, view.clients))
+    hosts += _unreached(own, {*(host.address for host in hosts), *map(remembered.get, keys)})
     # Show no ports, because the port of an inbound connection is ephemeral.
     return [replace(host, address=split_host_port(host.address)[0]) for host in hosts]
 
@@ -297,7 +297,7 @@ def _absent(view: NodeView, members: Mapping[str, MemberRecord]) -> Iterator[tup
             yield name, each.current_nick
 
 
-def _unreached(own: Iterable[ConnectionRecord], known: set[str]) -> Iterator[Host]:
+def _unreached(own: Iterable[ConnectionRecord], known: set[str | None]) -> Iterator[Host]:
     """Yield a host for each target that has no connection and whose address is not ``known``."""
     for each in own:
         address = printable(each.address)

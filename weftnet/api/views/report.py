@@ -32,6 +32,7 @@ from weftnet.api.views.printable import ABSENT, NIL
 from weftnet.api.views.template import OpenMap, Partial, Titled, fields_of
 from weftnet.api.views.warnings import warnings
 from weftnet.base.address_plan import FAMILIES, AddressPlan
+from weftnet.base.names import PeerName
 from weftnet.contract import flow_cache
 from weftnet.contract.counters import COUNTER_NAMES
 from weftnet.contract.members import MembersView
@@ -63,6 +64,7 @@ def build(view: NodeView) -> dict[str, Any]:
         **({} if view.docker is None else {"DockerDriver": msgspec.to_builtins(view.docker)}),
         **({} if view.members is None else {"Members": _members(view.members)}),
         **_warnings(view),
+        "Client": PeerName(view.snapshot.name) in view.clients,
         "Pids": {"Control": view.control_pid, "Router": view.router_pid},
         "UptimeSeconds": report.uptime_s if report else None,
         "Capture": report.capture if report else None,

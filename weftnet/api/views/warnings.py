@@ -6,18 +6,20 @@ several subsystems.
 
 from __future__ import annotations
 
+from collections import Counter as Tally
 from collections.abc import Iterable, Iterator
 from typing import Final
 
 from msgspec.structs import replace
 
 from weftnet.api.node_view import NodeView
+from weftnet.base.ip import split_host_port
+from weftnet.base.log import NICKNAMES
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.stderr import LOG_TASK
 from weftnet.base.text import list_some
 from weftnet.contract.advice import check_host, if_gone, removal
 from weftnet.contract.ipc import ForwarderReport
-from weftnet.contract.members import MembersView
 from weftnet.contract.status import LOSS_REMEDY
 from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.ipam.mapping import with_addresses
@@ -44,6 +46,8 @@ _MISLEADING: Final = (
 def warnings(view: NodeView) -> list[NodeWarning]:
     """Return all warnings of the node, the most severe first."""
     found = [*view.membership.warnings, *view.service_warnings]
+    if view.clients:
+        found = _without_clients(found, view)
     found += _faulty_links(view)
     found += _failing_tasks(view)
     if view.ipam is not None:
@@ -62,6 +66,38 @@ def warnings(view: NodeView) -> list[NodeWarning]:
     return sorted(map(view.remedies.adapt, found), key=lambda each: order.index(each.code.severity))
 
 
+def known_hosts(view: NodeView) -> dict[str, tuple[str, str]]:
+    """Return the name and nickname of each present and former peer.
+
+    The keys are the peer's name, its last address with port, and its IP address if no other peer
+    has the same.
+    """
+    remembered = {str(peer): addr for peer, addr in view.membership.remembered.items()}
+    nicks = [(name, NICKNAMES.of(name)) for name in remembered]
+    nicks += ((str(one.peer), one.nick) for one in (view.ipam.status.shares if view.ipam else ()))
+    nicks += (
+        (one.name, one.current_nick) for one in (view.members.members if view.members else ())
+    )
+    nicks += ((one.name, one.nick) for one in view.membership.peers)
+    ips = {name: split_host_port(addr)[0] for name, addr in remembered.items()}
+    known = {name: (name, ips.get(name, name)) for name, _ in nicks}
+    known |= {name: (name, nick) for name, nick in nicks if nick}
+    users = Tally(ips.values())
+    known |= {addr: known[name] for name, addr in remembered.items()}
+    return known | {ip: known[name] for name, ip in ips.items() if users[ip] == 1}
+
+
+def _without_clients(found: list[NodeWarning], view: NodeView) -> list[NodeWarning]:
+    """Leave out the warnings about configured peers that are clients, and so may be off."""
+    clients = set(map(str, view.clients))
+    texts = {text for text, (name, _) in known_hosts(view).items() if name in clients}
+    return [
+        each
+        for each in found
+        if not (each.code is WarningCode.PEER_UNREACHABLE and texts.issuperset(each.about))
+    ]
+
+
 def _with_nicks(warning: NodeWarning, view: NodeView) -> NodeWarning:
     """Return the warning with a nickname added to each bare peer name in its text."""
     text = warning.text
@@ -72,7 +108,8 @@ def _with_nicks(warning: NodeWarning, view: NodeView) -> NodeWarning:
 
 
 def _faulty_links(view: NodeView) -> Iterator[NodeWarning]:
-    links = () if view.report is None else (*view.report.forwarders, *view.report.paths)
+    every = () if view.report is None else (*view.report.forwarders, *view.report.paths)
+    links = [each for each in every if PeerName(each.peer) not in view.clients]
 
     def peers(links: Iterable[ForwarderReport]) -> tuple[str, ...]:
         return tuple(each.peer.hex(":") for each in links)
@@ -116,7 +153,7 @@ def _ipam(view: IpamView, node: NodeView) -> Iterator[NodeWarning]:
     yield from (NodeWarning(WarningCode.RING_REJECTED, text) for text in view.status.refusals)
     yield from (NodeWarning(WarningCode.ADDRESS_CONFLICT, text) for text in view.status.conflicts)
     yield from node.remedies.blocked_allocations(view.status)
-    yield from _unreachable_owners(view.status, node.members, node.port)
+    yield from _unreachable_owners(view.status, node)
     yield from _low(view.status)
     if (tokens := len(view.status.entries)) >= RING_LARGE:
         text = f"the IPAM ring has {tokens} tokens, and never shrinks"
@@ -124,10 +161,9 @@ def _ipam(view: IpamView, node: NodeView) -> Iterator[NodeWarning]:
         yield NodeWarning(WarningCode.RING_LARGE, text, remedy)
 
 
-def _unreachable_owners(
-    known: IpamStatus, members: MembersView | None, port: int
-) -> Iterator[NodeWarning]:
-    lost = [share for share in known.shares if not share.reachable]
+def _unreachable_owners(known: IpamStatus, node: NodeView) -> Iterator[NodeWarning]:
+    members, port = node.members, node.port
+    lost = [each for each in known.shares if not (each.reachable or each.peer in node.clients)]
     listed = () if members is None else members.members
     for share in lost[:_OWNERS_MAX]:
         # The ring is stored without nicknames. After a pod restarts, only the member list (on

@@ -118,10 +118,6 @@ _Pid = Annotated[
     int | None,
     typer.Option("--pid", metavar="N", help="PID of any process in the container."),
 ]
-_Networks = Annotated[
-    list[str] | None,
-    typer.Option("--network", metavar="NAME", help="Name of a network. Repeatable."),
-]
 _Name = Annotated[
     str, typer.Option("--name", metavar="IFNAME", help="Interface name in the container.")
 ]
@@ -134,7 +130,7 @@ def attach(
         typer.Argument(metavar=_WORDS, show_default=False, autocompletion=completion.running),
     ] = None,
     *,
-    networks: _Networks = None,
+    networks: opt.Networks = None,
     netns: _Netns = None,
     pid: _Pid = None,
     name: _Name = "ethwe",
@@ -245,7 +241,7 @@ def detach(
         typer.Argument(metavar=_WORDS, show_default=False, autocompletion=completion.attached),
     ] = None,
     *,
-    networks: _Networks = None,
+    networks: opt.Networks = None,
     netns: _Netns = None,
     pid: _Pid = None,
     name: _Name = "ethwe",

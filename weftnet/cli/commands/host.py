@@ -56,17 +56,13 @@ Examples:
 _Addresses = Annotated[
     list[str] | None, typer.Argument(metavar="[ADDRESS]...", show_default="net:default")
 ]
-_Networks = Annotated[
-    list[str] | None,
-    typer.Option("--network", metavar="NAME", help="Name of a network. Repeatable."),
-]
 
 
 @app.command(help=_EXPOSE, context_settings={"help_option_names": ["--help"]})
 def expose(
     addresses: _Addresses = None,
     *,
-    networks: _Networks = None,
+    networks: opt.Networks = None,
     without_masquerade: Annotated[
         bool,
         typer.Option(
@@ -122,7 +118,7 @@ def expose(
 def hide(
     addresses: _Addresses = None,
     *,
-    networks: _Networks = None,
+    networks: opt.Networks = None,
     as_json: opt.AsJson = False,
     http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:

@@ -18,10 +18,12 @@ import anyio
 from weftnet.api.ping import Emit, PingRequest
 from weftnet.base.ip import Address
 from weftnet.base.names import Mac, PeerName
+from weftnet.base.threads import run_in_thread
 from weftnet.contract.overlays import FAST, TCP
 from weftnet.contract.status import RouteKind
 from weftnet.control.ping import causes, mtu
 from weftnet.control.ping.frames import BY_ROUTER, PASSIVE, Reply
+from weftnet.control.ping.host_access import host_notes
 from weftnet.control.ping.network import Network
 from weftnet.control.ping.queries import PeerState, datagrams_from
 from weftnet.control.ping.results import Cause, Path, Probe, Result, Verdict
@@ -78,9 +80,10 @@ class Session:
         self._relay_replies: dict[PeerName, bool] = {}
 
     async def ping_all(self) -> None:
-        """Ping all other peers at once; the prober paces the frames."""
+        """Ping all other peers at once, except clients that are off; the prober paces frames."""
         network = self._network
-        targets: list[Target] = [*(network.peers.keys() - {network.ourself}), *strangers(network)]
+        skipped = {network.ourself, *(network.view.clients - network.routes.keys())}
+        targets: list[Target] = [*(network.peers.keys() - skipped), *strangers(network)]
         async with anyio.create_task_group() as tasks:
             for target in targets:
                 tasks.start_soon(self.ping, target)
@@ -317,6 +320,9 @@ class Session:
             result.notes += self._expected(host)
         else:
             await self._examine(host, result)
+        if result.received and (ready := network.view.ready) is not None:
+            probe_as_host = partial(host_notes, network.view, ready.bridge, address)
+            result.notes += await run_in_thread(probe_as_host, self._request.timeout_s)
         return result
 
     async def _host_of(self, mac: bytes) -> PeerName | None:

@@ -144,6 +144,9 @@ class _Trial:
 
 async def judge_peers(network: Network, outcomes: dict[PeerName, Outcome], mtu: int) -> list[Check]:
     """Return one check for each kind of fault, with the hosts that have it."""
+    # A client that has just been switched off stays in the topology for up to a minute.
+    off = {peer for peer in network.view.clients if outcomes.get(peer) is Outcome.SILENT}
+    outcomes = {peer: outcome for peer, outcome in outcomes.items() if peer not in off}
     unrouted = await run_in_thread(_underlay_faults, _unreached(network, outcomes))
     groups: defaultdict[Outcome, list[str]] = defaultdict(list)
     for peer, outcome in outcomes.items():
@@ -159,7 +162,7 @@ async def judge_peers(network: Network, outcomes: dict[PeerName, Outcome], mtu: 
 
 def _unreached(network: Network, outcomes: dict[PeerName, Outcome]) -> dict[str, Address]:
     """Return the hosts that are silent or not connected, with the addresses that they had."""
-    absent = network.peers.keys() - network.routes.keys() - {network.ourself}
+    absent = network.peers.keys() - network.routes.keys() - {network.ourself, *network.view.clients}
     silent = (peer for peer, outcome in outcomes.items() if outcome is Outcome.SILENT)
     found = {}
     for peer in (*silent, *absent):

@@ -184,14 +184,15 @@ class OutsideLists:
     def poll(self, now: float) -> None:
         """Look for duplicates, and send the list if it has changed since the last call.
 
-        If addresses inside the range have only left the list, because they became ours or were
-        freed, the list is sent up to ``SPACING_S`` later, unless another host lists one of them.
+        If addresses have only left the list because they became ours, the list is sent up to
+        ``SPACING_S`` later, unless another host lists one of them. A freed address is announced at
+        once, because its container may be moving to another host.
         """
         self._compare()
         before, self._announced = self._announced, self._ours()
-        inside = self._state.universe.contains
+        is_mine = self._state.is_mine
         changed = self._announced ^ before
-        is_urgent = any(addr in self._announced or not inside(addr) for addr in changed)
+        is_urgent = any(addr in self._announced or not is_mine(addr) for addr in changed)
         if is_urgent or any(map(self.users, self._sent - self._announced)):
             self._announce(now)
         elif changed:
