@@ -493,6 +493,21 @@ def test_a_host_gives_up_a_borrowed_address_too() -> None:
     assert text_of(claim) == "ok"
 
 
+def test_a_fixed_address_moves_at_once_while_its_owner_is_down() -> None:
+    cluster = primed(3)
+    owner, first, second = cluster.hosts
+    cluster.announces_outside = True
+    subnet, fixed = "10.32.1.0/24", "10.32.1.10/24"
+    assert owner.owns(Cidr.parse(fixed).addr)
+    cluster.lose(1)
+    create([first, second], subnet)
+    first.claim("db", fixed)
+    cluster.pass_time(2 * SILENT_S)
+    assert text_of(first.last()) == "ok"
+    first.ask("delete", "db")
+    assert second.claim("db", fixed) == "ok"
+
+
 def test_a_returning_host_gives_up_an_address_that_was_fixed_meanwhile() -> None:
     cluster = primed(2)
     holder, host = cluster.hosts
