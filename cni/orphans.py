@@ -233,6 +233,7 @@ class CniAddresses:
                 return  # left to the next run in which this node allocates addresses
             for record in self.records.given.all():
                 try:
+                    addresses.remember(record.ident, record.ident)
                     with suppress(NotHeldError):
                         await addresses.delete(record.ident)
                     self.records.given.remove(record.key)

@@ -185,6 +185,7 @@ class WeaveIpam:
             ) from err
 
     async def _delete_ident(self, ident: str) -> bool:
+        self._addresses.remember(ident, ident)
         try:
             await self._addresses.delete(ident)
         except NotHeldError:

@@ -221,11 +221,8 @@ class PodmanNet(WeaveNet):
         if self._podman_networks is not None:
             named = await self._podman_networks.enter(network, call.environment.variables)
         subnet = (named or network).subnet or self._allocations.allocator.default_subnet
-        # a recreated container has a new ID, so look for its former address by name
-        former = self._allocations.former(network.name, setup.name)
-        specs = _specs(
-            setup, FromSubnet(subnet, network.pool, former), subnet, self._allocations.mapping.plan
-        )
+        wanted = FromSubnet(subnet, network.pool)
+        specs = _specs(setup, wanted, subnet, self._allocations.mapping.plan)
         if self._podman_networks is not None:
             fixed = (one.address for one in specs if isinstance(one, FixedAddress))
             self._podman_networks.references.service.custom.check_unused(fixed)

@@ -55,7 +55,7 @@ class FakeAddresses:
         subnet: IPv4Network | None = None,
         *,
         is_container: bool = False,
-        preferred=(),
+        name: str = "",
         timeout_s: float | None = None,
     ) -> IPv4Interface:
         where = subnet or self.default_subnet
@@ -87,6 +87,12 @@ class FakeAddresses:
     async def lookup(self, ident: str, subnet: IPv4Network | None = None) -> list[IPv4Interface]:
         where = subnet or self.default_subnet
         return [each for each in self.held.get(ident, []) if each.ip in where]
+
+    def remember(self, ident: str, name: str) -> None:
+        """Do nothing: the lowest free address is always the next."""
+
+    def former_names(self, subnet: IPv4Network) -> set[str]:
+        return set()
 
     def ring_address(self, address: IPv4Address) -> int:
         return int(address)

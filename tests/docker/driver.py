@@ -41,7 +41,7 @@ class Driver:
         self.engine = engine or Listing()
         self.service = NetworkService(PeerName(b"\2\0\0\0\0\1"), addresses)
         self.networks = Networks(state, addresses, self.service, self.engine, **options)
-        self.pools = Pools(addresses, self.networks, EndpointTable(state, list))
+        self.pools = Pools(addresses, self.networks, EndpointTable(state, list), self.engine)
         self._app = build_app(self.pools, self.networks, Endpoints)
 
     async def call(self, name, body):

@@ -121,6 +121,11 @@ class InMemoryIpamHost:
         cidr = None if subnet is None else Cidr.parse_subnet(subnet)
         return text_of(self.ask("allocate", ident, cidr, **options))
 
+    def end_container(self, ident: str, name: str | None = None) -> None:
+        """Free the addresses of a container. Its name is its ident, unless another is given."""
+        self.core.context.state.remember(ident, ident if name is None else name, self.cluster.now)
+        self.ask("delete", ident)
+
     def claim(self, ident: str, cidr: str, **options: Any) -> str:
         return text_of(self.ask("claim", ident, Cidr.parse(cidr), **options))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import Range
-from weftnet.ipam.store import Allocation, Identity, IpamChange, RingEntry, StoredIpam
+from weftnet.ipam.store import Allocation, Identity, IpamChange, LastUse, RingEntry, StoredIpam
 
 
 class MemoryStore:
@@ -18,6 +18,7 @@ class MemoryStore:
         self._drained = False
         self._fixed: tuple[int, ...] | None = None
         self._cooldown: tuple[Range, ...] = ()
+        self._former: dict[int, LastUse | None] = {}
 
     def load(self) -> StoredIpam:
         """Return a copy of the stored state."""
@@ -29,6 +30,7 @@ class MemoryStore:
             self._drained,
             self._fixed,
             self._cooldown,
+            {addr: use for addr, use in self._former.items() if use is not None},
         )
 
     def commit(self, change: IpamChange) -> None:
@@ -37,6 +39,7 @@ class MemoryStore:
             self._identity, self._seeds, self._drained = None, (), False
             self._entries.clear()
             self._holdings.clear()
+            self._former.clear()
         if change.identity is not None:
             self._identity = change.identity
         if change.seeds is not None:
@@ -53,3 +56,4 @@ class MemoryStore:
             self._drained = change.drained
         if change.cooldown is not None:
             self._cooldown = change.cooldown
+        self._former.update(change.former)

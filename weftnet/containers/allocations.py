@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Iterable
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Interface
+from ipaddress import IPv4Network, IPv6Address, IPv6Interface
 from typing import TYPE_CHECKING, Final, Protocol, TypeGuard
 
 from weftnet.base.errors import (
@@ -17,7 +17,7 @@ from weftnet.base.errors import (
     NotHeldError,
 )
 from weftnet.base.ip import Interface
-from weftnet.containers.records import Attachment, Key
+from weftnet.containers.records import Attachment, Key, is_of_docker_driver
 from weftnet.host.address_spec import AddressSpec, FixedAddress
 from weftnet.host.firewall.ports import Published
 from weftnet.ipam.mapping import ring_address_of, ring_addresses_of
@@ -27,7 +27,6 @@ if TYPE_CHECKING:
     from weftnet.ipam.service import IpamService
 
 NO_IPAM: Final = "IP address allocation must be enabled to use 'net:'"
-_FORMER_MAX: Final = 1024
 _EVERYWHERE: Final = IPv4Network("0.0.0.0/0")
 
 
@@ -67,12 +66,6 @@ class Allocations:
         self.allocator = allocator
         self.other_ipams = other_ipams
         self.mapping = mapping_of(allocator)
-        #: The addresses of detached containers by network and name, the oldest first.
-        self._former: dict[tuple[str, str], frozenset[IPv4Address]] = {}
-
-    def former(self, network: str, label: str) -> frozenset[IPv4Address]:
-        """Return the addresses that the last container of this name had on a network."""
-        return self._former.get((network, label), frozenset())
 
     async def held(self, ident: str) -> tuple[Interface, ...]:
         """Return all ring addresses of an ident, including those outside the allocation range."""
@@ -101,14 +94,17 @@ class Allocations:
             record.addresses, ring_addresses_of(await self.held(record.ident))
         )
 
+    def remember(self, record: Attachment) -> None:
+        """Keep the addresses that an attachment is about to release for a container of its name."""
+        # An endpoint of Docker without a label has its own ID in place of the container's.
+        name = record.label or ("" if is_of_docker_driver(record) else record.container)
+        if self.allocator is not None:
+            self.allocator.remember(record.ident, name)
+
     async def release_all(self, record: Attachment) -> None:
         """Release the addresses of an attachment, including those of an unfinished change."""
         addresses = record.addresses
-        if record.label and addresses:
-            self._former.pop(key := (record.network, record.label), None)
-            self._former[key] = frozenset(ring_addresses_of(addresses))
-            if len(self._former) > _FORMER_MAX:
-                del self._former[next(iter(self._former))]
+        self.remember(record)
         if record.under_way is not None:
             other_ips = {each.ip for each in record.under_way}
             held = await self.held(record.ident)

@@ -297,9 +297,9 @@ class Attaching:
             subnet = mapping.subnet(spec.subnet)
             mapping.check_family(spec.subnet)
             allocator.check_subnet(self.ident, subnet)
-        timeout_s = self._request.timeout_s
+        name, timeout_s = self._request.label or self._request.container, self._request.timeout_s
         found = await allocator.allocate(
-            self.ident, spec.pool or subnet, preferred=spec.preferred, timeout_s=timeout_s
+            self.ident, spec.pool or subnet, name=name, timeout_s=timeout_s
         )
         given = self._with_mapped(IPv4Interface((found.ip, (subnet or found.network).prefixlen)))
         # If the interface already has the mapped address, with a wider subnet, keep that prefix

@@ -407,6 +407,7 @@ class Detaching:
             # An interface may have the same address with two prefix lengths. Release the address
             # only when neither is kept.
             used = ring_addresses_of(kept)
+            self._allocations.remember(record)
             for each in gone:
                 if ring_address_of(each) not in used:
                     await self._allocations.release(record.ident, each)

@@ -86,7 +86,7 @@ class DockerDriver:
             reserved=partial(reserved_subnets, files),
             take_subnets=host.addresses.take_subnets,
         )
-        self.pools = Pools(ipam, self._networks, self._table)
+        self.pools = Pools(ipam, self._networks, self._table, self._engine)
         self._plugins = Path(files.path(PLUGINS))
         self._server: ApiServer | None = None
         self._socket_files = contextlib.ExitStack()
@@ -233,9 +233,6 @@ class DockerDriver:
         endpoints = Endpoints(containers, pools, self._networks, table, sandboxes, on_bridge, tasks)
         sync = EngineSync(self._engine, registry, liveness, pools, endpoints, names, tasks)
         self._sync = sync
-        # The stored records include those of containers that a reboot has stopped.
-        for record in filter(is_endpoint, containers.stored):
-            pools.remember(each.ip for each in record.addresses)
         pools.restore_leases(registry.has_ident)
         await endpoints.restore()
         with logged("cannot restore the routes to Docker's containers"):

@@ -419,7 +419,6 @@ class Endpoints:
         """Detach the endpoint with this host end."""
         async with self._locks.hold(port):
             if (record := self.find(port)) is not None:
-                self._pools.remember(each.ip for each in record.addresses)
                 await self._attachments.detach(*record.key, everything=True)
 
     def has_next_hop(self, container: str) -> bool:

@@ -20,6 +20,7 @@ from urllib.parse import quote
 import anyio
 import msgspec
 
+from weftnet.base.errors import WeftError
 from weftnet.base.ip import Network
 from weftnet.base.threads import run_in_thread
 from weftnet.containers.runtimes.api_client import Docker, EngineError
@@ -30,6 +31,8 @@ from weftnet.docker.messages import DRIVERS
 #: has started, and that start may have to wait for an address.
 _TIMEOUT_S: Final = 60.0
 _DEADLINE_S: Final = 10.0
+#: Time limit of an inspection that only tests a container's lock.
+PROBE_S: Final = 0.5
 #: Maximum number of concurrent requests that may wait for a container's start. Each of them
 #: occupies a thread until the start is over.
 WAITING_MAX: Final = 8
@@ -53,8 +56,9 @@ class Ipam(msgspec.Struct, rename="pascal"):
 
 
 class Member(msgspec.Struct, rename="pascal"):
-    """An endpoint, as a network lists it."""
+    """An endpoint, as a network lists it. ``name`` is that of its container."""
 
+    name: str = ""
     endpoint: str = msgspec.field(default="", name="EndpointID")
     address: str = msgspec.field(default="", name="IPv4Address")
     address6: str = msgspec.field(default="", name="IPv6Address")
@@ -98,6 +102,19 @@ class NetworkInfo(NetworkSpec, rename="pascal"):
         return found
 
 
+class _Networks(msgspec.Struct, rename="pascal"):
+    networks: dict[str, msgspec.Raw] | None = None
+
+
+class _Listed(msgspec.Struct, rename="pascal"):
+    """A container in a listing. It is much quicker to decode than a :class:`Description`."""
+
+    id: str
+    names: list[str] | None = None
+    state: str = ""
+    network_settings: _Networks | None = None
+
+
 class DefaultPool(msgspec.Struct, frozen=True, rename="pascal"):
     """A block from which Docker's own IPAM takes subnets with the prefix length ``size``."""
 
@@ -134,6 +151,7 @@ class Engine:
         self.socket = socket
         self._docker = Docker(socket, timeout_s=_TIMEOUT_S)
         self._waiting = anyio.CapacityLimiter(WAITING_MAX)
+        self._probing = anyio.CapacityLimiter(WAITING_MAX // 2)
 
     async def needs_ipv4(self) -> bool:
         """Return whether this version of Docker requires IPv4 on every network."""
@@ -205,6 +223,36 @@ class Engine:
             if ranks and ranks[0][1] == info.name:
                 return -ranks[0][0]
         return None
+
+    async def may_connect(self, network: str) -> dict[str, str]:
+        """Return the names and IDs of all containers that Docker may be connecting to a network.
+
+        These containers have no endpoint there. They either run, or have the network in their
+        settings, where the user may have given it by its name or by the beginning of its ID.
+        """
+        if (info := await self.network(network)) is None:
+            return {}
+        found = {}
+        for each in await self._get("/containers/json?all=1", list[_Listed]) or ():
+            keys = (each.network_settings or _Networks()).networks or ()
+            has_network = any(key == info.name or info.id.startswith(key) for key in keys)
+            if has_network or each.state in ("running", "paused", "restarting"):
+                # A legacy link adds names of the form /PARENT/ALIAS.
+                name = min(each.names or [each.id], key=lambda one: one.count("/"))
+                found[name.lstrip("/")] = each.id
+        connected = {each.name for each in (info.containers or {}).values()}
+        return {name: ident for name, ident in found.items() if name not in connected}
+
+    async def is_unlocked(self, ident: str) -> bool:
+        """Return whether a container can be inspected soon, for which Docker needs its lock."""
+        # The short time limit ends the thread, which a cancellation would only abandon.
+        docker = Docker(self.socket, timeout_s=PROBE_S)
+        inspect = partial(docker.get, f"/containers/{quote(ident)}/json", msgspec.Raw)
+        try:
+            await run_in_thread(inspect, abandon_on_cancel=True, limiter=self._probing)
+        except WeftError:
+            return False
+        return True
 
     async def stopped(self) -> list[str]:
         """Return the ids of the containers that have exited."""

@@ -167,6 +167,12 @@ class Networks:
         """Return whether any network has been given this subnet."""
         return any(str(subnet) in (each.subnet, each.subnet6) for each in self._known.values())
 
+    def with_subnet(self, subnet: ip.Network) -> list[str]:
+        """List the IDs of the networks for which the user has given this subnet."""
+        is_own = is_custom(subnet, self._addresses)
+        text = str(subnet if is_own else ring_subnet_of(subnet, self._addresses))
+        return [ident for ident, one in self._known.items() if text in (one.subnet, one.subnet6)]
+
     def is_gateway(self, ring_address: IPv4Address) -> bool:
         """Return whether any network has been given this gateway."""
         given = (each for each in self._known.values() if each.gateways or each.gateways6)
@@ -352,12 +358,12 @@ class Networks:
         the refused network. For a custom subnet, this method raises the error.
         """
         is_own = is_custom(subnet, self._addresses)
-        text = str(subnet if is_own else ring_subnet_of(subnet, self._addresses))
-        if self._is_unlisted if is_own else self._may_be_lost(IPv4Network(text)):
+        ring_subnet = None if is_own else ring_subnet_of(subnet, self._addresses)
+        if self._is_unlisted if ring_subnet is None else self._may_be_lost(ring_subnet):
             with contextlib.suppress(WeftError):
                 await self._learn_all()
-        for ident, network in list(self._known.items()):
-            if text in (network.subnet, network.subnet6) and not network.inherited:
+        for ident in self.with_subnet(subnet):
+            if not self.get(ident).inherited:
                 with contextlib.nullcontext() if is_own else contextlib.suppress(ConfigError):
                     await self.acquire(ident)
 

@@ -3,6 +3,9 @@
 A pool has no state. Its ID contains its subnet and range, in the format that Weave Net uses. The ID
 of a placeholder pool contains a token instead (see :mod:`weftnet.docker.subnets`).
 
+A container gets its former address back if the request names the container, or if the driver can
+find it (see :mod:`weftnet.docker.askers`).
+
 Docker requests an address before it says which endpoint gets the address, and may die in between.
 An address is therefore only *leased* at first, under a random ident (the allocator's name for an
 owner). The endpoint takes over the lease, and its detach releases the address. A lease expires if
@@ -28,11 +31,13 @@ from typing import Final
 import anyio
 
 from weftnet.base.errors import ConfigError, NotHeldError
-from weftnet.base.ip import Address, Family, Network
+from weftnet.base.ip import Family, Network
 from weftnet.base.log import kv
 from weftnet.base.timer_scale import scaled
 from weftnet.base.trigger import Notification
+from weftnet.docker.askers import find_asker
 from weftnet.docker.endpoint_table import EndpointTable
+from weftnet.docker.engine import Engine
 from weftnet.docker.messages import WAIT_S, AddressRequest, PoolRequest, Reply, parsed
 from weftnet.docker.network_ids import Networks
 from weftnet.docker.subnets import (
@@ -53,19 +58,21 @@ log = logging.getLogger(__name__)
 #: never send. See :class:`Pairing`.
 HOLD_S: Final = 3.0
 LEASE_S: Final = scaled(60.0)
-_FORMER_MAX: Final = 4096
 _IDENT_PREFIX: Final = "docker:"
 #: The beginning of a placeholder's pool ID.
 _NAMED: Final = "named-"
 _GATEWAY: Final = "com.docker.network.gateway"
+#: The option of RequestAddress in which Docker 29 and later name the container.
+_CONTAINER: Final = "com.docker.network.endpoint.name"
 
 
 class Pairing:
     """Pairs an endpoint's request for an IPv6 address with its preceding request for IPv4.
 
-    Docker requests an endpoint's addresses one after the other, IPv4 first, and names the endpoint
-    in neither request. Only one endpoint at a time may therefore be between the two requests. Its
-    ring address is kept until Docker requests the IPv6 address or creates the endpoint.
+    Docker requests an endpoint's addresses one after the other, IPv4 first. Before version 29, it
+    names the endpoint in neither request. Only one endpoint at a time may therefore be between the
+    two requests. Its ring address is kept until Docker requests the IPv6 address or creates the
+    endpoint.
 
     A MAC address in the requests could identify the endpoint. But Docker asks only once whether a
     driver wants MAC addresses, and at that time the node may not have an IPv6 prefix yet. So the
@@ -105,18 +112,18 @@ class Pools:
         addresses: IpamService,
         networks: Networks,
         table: EndpointTable,
+        engine: Engine,
     ) -> None:
         self.networks = networks
         self.addresses = addresses
         self._table = table
+        self._engine = engine
         #: The idents that no endpoint has yet, each with the end of its lease.
         self._leases: dict[str, float] = {}
         self._ident_at: dict[IPv4Address, str] = {}
         self._pairing = Pairing()
-        #: The addresses that endpoints have had. New leases prefer them, although the allocator
-        #: normally avoids recently freed addresses. A container that restarts alone thus keeps its
-        #: address, as it does on Docker's own bridges.
-        self._former: dict[int, None] = {}
+        #: True while Docker's events arrive.
+        self.is_connected = False
         #: The real prefix lengths of the ring addresses that Docker has received as a /32.
         self._lengths: dict[IPv4Address, int] = {}
 
@@ -183,11 +190,10 @@ class Pools:
             raise ConfigError(f"{given} is outside the network's subnet; choose one of {subnet}")
         if subnet.version == 6:
             paired = self._pairing.take(ring_subnet)
-            mapped = given or plan.mapped(paired or await self._lease(within))
+            mapped = given or plan.mapped(paired or await self._lease(request, within))
             return {"Address": f"{mapped}/{subnet.prefixlen}"}
-        ring_address = (
-            parsed(IPv4Address, str(given), "address") if given else await self._lease(within)
-        )
+        fixed = given and parsed(IPv4Address, str(given), "address")
+        ring_address = fixed or await self._lease(request, within)
         if Family.IPV6 in plan.families:
             await self._pairing.begin(ring_address)
         if Family.IPV4 in plan.families:
@@ -238,39 +244,41 @@ class Pools:
             address: holder for address, holder in self._ident_at.items() if holder != ident
         }
 
-    def remember(self, addresses: Iterable[Address]) -> None:
-        """Prefer the addresses of an endpoint for later leases."""
-        for ring_address in filter(None, map(self.addresses.plan.ring_address, addresses)):
-            self._former.pop(int(ring_address), None)
-            self._former[int(ring_address)] = None
-            if len(self._former) > _FORMER_MAX:
-                del self._former[next(iter(self._former))]
-
     def expired(self) -> list[str]:
         """Return the idents whose lease is over."""
         now = anyio.current_time()
         return [ident for ident, end in self._leases.items() if end <= now]
 
-    async def _lease(self, within: Network) -> IPv4Address:
+    async def _lease(self, request: AddressRequest, within: Network) -> IPv4Address:
         await self._table.await_deletions()  # a container that restarts needs its address
-        ident, ring_subnet = self.new_lease(), ring_subnet_of(within, self.addresses)
-        first, last = int(ring_subnet[0]), int(ring_subnet[-1])
-        former = (IPv4Address(each) for each in self._former if first <= each <= last)
-        found = await self.addresses.allocate(
-            ident, ring_subnet, preferred=former, timeout_s=WAIT_S
-        )
+        ring_subnet = ring_subnet_of(within, self.addresses)
+        name = (request.options or {}).get(_CONTAINER)
+        name = name or await self._asker(request.pool_id, ring_subnet)
+        ident = self.new_lease()
+        found = await self.addresses.allocate(ident, ring_subnet, name=name, timeout_s=WAIT_S)
         ring_address = found.ip
         if self.networks.is_gateway(ring_address):
             # The allocator skips gateways, but knows only one gateway for each network name. An
             # open (not isolated) network may have a different gateway on this host. The allocator
             # has just returned such a gateway, so lease another address.
             try:
-                return await self._lease(within)
+                return await self._lease(request, within)
             finally:
                 await self.end_lease(ident, is_attached=False)
         self._ident_at[ring_address] = ident
-        self.remember([ring_address])
         return ring_address
+
+    async def _asker(self, pool_id: str, ring_subnet: IPv4Network) -> str:
+        """Return the name of the container that asks for an address; "" if that is unknown."""
+        if pool_id.startswith(_NAMED):
+            network = self.networks.with_token(pool_id.removeprefix(_NAMED))
+        else:
+            sharing = self.networks.with_subnet(self._subnets(pool_id)[0])
+            network = sharing[0] if len(sharing) == 1 else None
+        if network is None:
+            return ""
+        names = self.addresses.former_names(ring_subnet)
+        return await find_asker(self._engine, network, names, is_up=self.is_connected)
 
     async def _acquire(self, pool_id: str) -> tuple[Network, Network]:
         """Acquire a pool's network; return its subnet, and the part to allocate from."""

@@ -120,6 +120,7 @@ class EngineSync:
             self._readiness.clear()
             for record in self._registry.records:
                 self._attached(record.key)
+            self._pools.is_connected = self._is_connected
             self._trigger.set()
         elif notice.type == "container" and notice.action.partition(":")[0] in ACTIONS:
             self._tasks.start_soon(_logged, partial(self._follow_readiness, notice))

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable
-from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_interface
+from ipaddress import IPv4Network, IPv6Address, ip_interface
 from typing import Final
 
 import msgspec
@@ -50,12 +50,10 @@ class FromSubnet(msgspec.Struct, frozen=True):
     """A request for any address of a subnet; None stands for the default subnet.
 
     ``pool`` is the part of the subnet to which a container's address is limited, if any.
-    The ``preferred`` addresses are tried first.
     """
 
     subnet: Network | None
     pool: IPv4Network | None = None
-    preferred: frozenset[IPv4Address] = frozenset()
 
 
 AddressSpec = FixedAddress | FromSubnet

@@ -12,7 +12,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, Final
 
 from weftnet.base.errors import OutOfBoundsError
-from weftnet.ipam.address import Cidr, Range, subtract
+from weftnet.ipam.address import Cidr, subtract
 from weftnet.ipam.allocator.allocation_table import cidr_of
 from weftnet.ipam.allocator.borrowing import borrowable
 from weftnet.ipam.allocator.context import Context
@@ -38,8 +38,8 @@ class Allocate(AddressRequest[Cidr], kw_only=True):
 
     rank = 2
     waits_for: str = "a free address"
-    #: The addresses that are taken first if they are free, even if freed only recently.
-    preferred: tuple[int, ...] = ()
+    #: The container's name, by which it gets its former address back; "" if it is unknown.
+    name: str = ""
     #: The time at which the request first found no address.
     waits_since: float = math.inf
 
@@ -105,6 +105,10 @@ class Allocate(AddressRequest[Cidr], kw_only=True):
         if gateways := context.subnets.gateways:
             skipped = reserved.joined(gateways.clipped(subnet.range))
         cooling = context.state.cooldown.at(now)
+        if cooling and (own := self._former(queue)):
+            cooling = cooling.joined(())
+            for each in own:
+                cooling.remove(each, each + 1)
         addr = self._take_free(queue, skipped.joined(cooling) if cooling else skipped, now)
         if addr is None and cooling and now >= self.waits_since + _DONOR_WAIT_S:
             addr = self._take_free(queue, skipped, now)
@@ -117,11 +121,12 @@ class Allocate(AddressRequest[Cidr], kw_only=True):
             parts = subtract([subnet.host_range], reserved) if reserved else [subnet.range]
             is_requested = donations.request_space(parts, now)
             is_expected = any(donations.expects(part, now) for part in parts)
-            if not is_expected and self._borrow(queue, skipped):
+            if cooling and not is_expected:
+                addr = self._take_free(queue, skipped, now)
+            if addr is None and not is_expected and self._borrow(queue, skipped):
                 return True
-            if is_requested:
+            if addr is None and is_requested:
                 return False
-            addr = self._take_free(queue, skipped, now) if cooling else None
             if addr is None and (addr := _take_fixed(context, subnet, skipped, now)) is None:
                 if self.ident == NETWORK_IDENT or not _contest_in(context, subnet):
                     donations.log_no_donor(subnet.range, now)
@@ -130,8 +135,16 @@ class Allocate(AddressRequest[Cidr], kw_only=True):
         context.out.respond(self, Cidr(addr, subnet.prefix_len))
         return True
 
+    def _former(self, queue: RequestQueue) -> list[int]:
+        """List the addresses that the container had in the subnet, the newest first."""
+        found = queue.context.state.former.of(self.name or self.ident)
+        return list(filter(self.cidr.host_range.contains, found))
+
     def _take_free(self, queue: RequestQueue, skipped: RangeSet, now: float) -> int | None:
-        """Take the ident's previous address, else a preferred one, else any that is not fixed.
+        """Take a free address that is not fixed.
+
+        The ident's previous address comes first, then the container's former one, then an address
+        that no container has had, and last the one that another container had longest ago.
 
         A *fixed* address is one whose last use began with a claim; see ``state.FixedAddresses``.
         """
@@ -143,18 +156,19 @@ class Allocate(AddressRequest[Cidr], kw_only=True):
             for addr in queue.previous.inside(ident, where)
             if addr not in skipped and (addr not in fixed or state.fixed.by_age[addr] == ident)
         ]
-        given: Iterable[int] = sorted(
-            addr for addr in self.preferred if where.contains(addr) and addr not in avoided
-        )
+        given: Iterable[int] = (addr for addr in self._former(queue) if addr not in avoided)
+        used = avoided.joined(state.former.ranges.clipped(where))
         if (network := queue.context.subnets.around(where)) is not None:
             whole = subnet_of(network)
             # Avoid the addresses that users like to choose. That is unnecessary in an `ip_range`,
             # the part of a subnet that the user has set aside for automatic addresses.
             if self.cidr == whole or ident == NETWORK_IDENT:
-                first = unlikely_fixed([Range(addr, addr + 1) for addr in given], whole.range)
-                free = state.space.fresh_runs(where, now, avoided)
-                given = chain(first, given, unlikely_fixed(free, whole.range))
-        return state.allocate(where, now, chain(previous, given), avoided)
+                free = state.space.fresh_runs(where, now, used)
+                given = chain(given, unlikely_fixed(free, whole.range))
+        if (found := state.allocate(where, now, chain(previous, given), used)) is not None:
+            return found
+        oldest = (addr for addr in state.former.by_age if where.contains(addr))
+        return state.allocate(where, now, (addr for addr in oldest if addr not in avoided), avoided)
 
     def _borrow(self, queue: RequestQueue, skipped: RangeSet) -> bool:
         """Borrow an address from a peer that does not respond; return whether one was granted.
@@ -163,7 +177,7 @@ class Allocate(AddressRequest[Cidr], kw_only=True):
         """
         if not (free := borrowable(queue.context, self.cidr, skipped, queue.donations.is_lost)):
             return False
-        again = {*queue.previous.inside(self.ident, self.cidr.range)} or {*self.preferred}
+        again = {*queue.previous.inside(self.ident, self.cidr.range)} or {*self._former(queue)}
         addr = next(filter(again.__contains__, free), free[0])
         queue.context.state.record_borrowed(self.record(addr))
         queue.context.out.respond(self, Cidr(addr, self.cidr.prefix_len))

@@ -20,14 +20,16 @@ import msgspec
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.ipam.address import ADDRESS_MAX, Cidr, Range
-from weftnet.ipam.store import Allocation, Identity, IpamChange, RingEntry, StoredIpam
+from weftnet.ipam.store import Allocation, Identity, IpamChange, LastUse, RingEntry, StoredIpam
 from weftnet.state.store import SET_SETTING, StateStore
+from weftnet.state.table import json_table
 
 _NAME: Final = "ipam_name"
 _RANGE: Final = "ipam_range"
 _DRAINED: Final = "ipam_drained"
 _FIXED: Final = "ipam_fixed"
 _COOLDOWN: Final = "ipam_resting"
+_FORMER: Final = "ipam_former:"
 
 # All rows of a change are passed as one JSON parameter. executemany would take the GIL once per
 # row, and each time wait for the event loop, which is busy with the next requests. The statements
@@ -67,6 +69,7 @@ class IpamStore:
 
     def __init__(self, state: StateStore) -> None:
         self._state = state
+        self._former = json_table(state, _FORMER, LastUse)
         self._position = int(
             state.rows("SELECT coalesce(max(position) + 1, 0) FROM ipam_owned")[0][0]
         )
@@ -105,6 +108,7 @@ class IpamStore:
             drained=state.setting(_DRAINED) is not None,
             fixed=self._fixed(),
             cooldown=self._cooldown(),
+            former={int(key): use for key, use in self._former.load().items() if key.isdecimal()},
         )
 
     def _cooldown(self) -> tuple[Range, ...]:
@@ -168,6 +172,7 @@ class IpamStore:
                     connection.execute(f"DELETE FROM {table}")
                 keys = (_NAME, _RANGE, _DRAINED, _FIXED, _COOLDOWN)
                 connection.execute("DELETE FROM setting WHERE key IN (?, ?, ?, ?, ?)", keys)
+                connection.execute("DELETE FROM setting WHERE key GLOB ?", (f"{_FORMER}*",))
             if change.identity is not None:
                 _set_identity(connection, change.identity)
             if change.seeds is not None:
@@ -190,6 +195,7 @@ class IpamStore:
             for key, listed in ((_FIXED, change.fixed), (_COOLDOWN, change.cooldown)):
                 if listed is not None:
                     connection.execute(SET_SETTING, (key, msgspec.json.encode(listed).decode()))
+            self._former.write(connection, {str(addr): use for addr, use in change.former.items()})
             write_more(connection)
 
         self._state.commits.write(write)

@@ -59,7 +59,7 @@ class AllocatorOptions(msgspec.Struct, frozen=True):
     alone_delay_s: float = 30.0
     stale_s: float = 8.0
     boot_delay_s: float = 0.0
-    #: True on Kubernetes, where recently freed addresses are used last (``allocator/cooldown.py``).
+    #: True on Kubernetes, where every freed address has a cooldown (``allocator/cooldown.py``).
     in_cluster: bool = False
 
 

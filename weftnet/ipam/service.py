@@ -281,15 +281,15 @@ class IpamService:
         subnet: IPv4Network | None = None,
         *,
         is_container: bool = False,
-        preferred: Iterable[IPv4Address] = (),
+        name: str = "",
         timeout_s: float | None = None,
     ) -> IPv4Interface:
         """Return the address that ``ident`` has in ``subnet``, or allocate one.
 
         The call waits for the ring to be initialised and for free addresses from other peers, for
         at most ``timeout_s`` if that is given. With ``is_container`` the address is freed when the
-        container is reported dead. A free address in ``preferred`` is taken first, even if it was
-        freed only recently.
+        container is reported dead. If a container with this ``name`` has had an address in the
+        subnet, that address is taken first (see :meth:`remember`).
 
         Raises:
             OutOfBoundsError: the subnet is outside the allocation range.
@@ -297,8 +297,7 @@ class IpamService:
             RequestCancelledError: the container died, or address allocation was shut down.
         """
         pool = subnet_to_ring(self.plan, subnet or self.default_subnet)
-        wanted = tuple(map(self.ring_address, preferred))
-        request = Allocate(ident, pool, is_container, preferred=wanted, timeout_s=timeout_s)
+        request = Allocate(ident, pool, is_container, name=name, timeout_s=timeout_s)
         with self._errors_in_addresses():
             return self._address(await self.submit(request))
 
@@ -342,6 +341,20 @@ class IpamService:
     async def free(self, ident: str, address: IPv4Address) -> None:
         """Free one address of ``ident``. Raises NotHeldError."""
         await self.submit(Free(ident, self._recorded_ring_address(ident, address)))
+
+    def remember(self, ident: str, name: str) -> None:
+        """Keep the addresses of ``ident``, which are about to be freed, for the container ``name``.
+
+        They stay free as long as there are others. ``name`` is "" if it is unknown. Kubernetes has
+        its own rules for the addresses of pods, so nothing is kept there.
+        """
+        if not self._context.options.in_cluster:
+            self._state.remember(ident, name, time.monotonic())
+
+    def former_names(self, subnet: IPv4Network) -> set[str]:
+        """Return the names of the containers that have had addresses in a subnet."""
+        where = subnet_to_ring(self.plan, subnet).range
+        return {use.name for addr, use in self._state.former.by_age.items() if where.contains(addr)}
 
     async def reassign(self, ident: str, address: IPv4Address, to: str) -> None:
         """Move an address from ``ident`` to the ident ``to``. Raises NotHeldError."""

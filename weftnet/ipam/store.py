@@ -14,7 +14,7 @@ Ref: docs/protocol/addresses.md#stored-state.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple, Protocol
 
 import msgspec
@@ -50,6 +50,16 @@ class Allocation(NamedTuple):
     is_container: bool
 
 
+class LastUse(NamedTuple):
+    """The last use of an address on this host.
+
+    A later use has a higher ``serial``. ``name`` is the container's name, or "" if it is unknown.
+    """
+
+    serial: int = 0
+    name: str = ""
+
+
 class Identity(msgspec.Struct, frozen=True):
     """The name of the node and the range of the ring that a stored state belongs to."""
 
@@ -66,6 +76,7 @@ class StoredIpam(msgspec.Struct, frozen=True):
       first. It is None if no such list has been stored.
     - ``cooldown`` are the ranges that, at the last commit, had been freed so recently that they
       were to be allocated last (:mod:`weftnet.ipam.allocator.cooldown`).
+    - ``former`` has the addresses that containers have had (:mod:`weftnet.ipam.allocator.former`).
     """
 
     identity: Identity | None = None
@@ -75,6 +86,7 @@ class StoredIpam(msgspec.Struct, frozen=True):
     drained: bool = False
     fixed: tuple[int, ...] | None = None
     cooldown: tuple[Range, ...] = ()
+    former: Mapping[int, LastUse] = {}
 
 
 class IpamChange(msgspec.Struct, frozen=True):
@@ -86,6 +98,7 @@ class IpamChange(msgspec.Struct, frozen=True):
     - ``entries``: insert or replace these ring entries.
     - ``addrs_gone``: delete the allocations of these addresses.
     - ``allocations``: insert or replace these allocations.
+    - ``former``: set the last use of each of these addresses, or delete it if it is None.
     """
 
     reset: bool = False
@@ -98,6 +111,7 @@ class IpamChange(msgspec.Struct, frozen=True):
     drained: bool | None = None
     fixed: tuple[int, ...] | None = None
     cooldown: tuple[Range, ...] | None = None
+    former: Mapping[int, LastUse | None] = {}
 
 
 class Store(Protocol):

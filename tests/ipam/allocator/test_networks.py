@@ -298,17 +298,16 @@ def test_a_late_host_takes_a_part_of_the_default_subnet_once(mode: Mode, expecte
 
 
 @pytest.mark.parametrize("subnet", [RANGE, SHOP, "10.33.1.0/28"])
-def test_preferred_addresses_skip_the_quarantine_in_the_usual_order(subnet: str) -> None:
+def test_a_former_address_skips_the_quarantine_only_for_its_container(subnet: str) -> None:
     host = alone(RANGE, reuse_delay_s=60)
     host.ask("prime")
     if subnet != RANGE:
         create([host], subnet)
     first = [host.allocate(ident, subnet) for ident in "abc"]
-    preferred = [Cidr.parse(each).addr for each in reversed(first)]
     for ident in "cb":
-        host.ask("delete", ident)
+        host.end_container(ident)
     assert host.allocate("pod", subnet) not in first
-    assert [host.allocate(ident, subnet, preferred=preferred) for ident in "xy"] == first[1:]
+    assert [host.allocate(f"new-{name}", subnet, name=name) for name in "cb"] == first[:0:-1]
 
 
 @pytest.mark.parametrize("loss", ["rmpeer", "drain", "restart"])

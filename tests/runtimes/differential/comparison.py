@@ -41,6 +41,7 @@ class Comparison:
         self.sites = sites
         self.reference = reference
         self.lan = lan
+        self.release = release
         self.versions = (4, 6) if reference.ipv6 else (4,)
         self.ours, self.theirs = [], []
         self._unmap = (28, 0) <= release < (29, 1)  # it writes ::ffff:A.B.C.D into /etc/hosts
@@ -148,6 +149,12 @@ class Comparison:
         }
         found = [
             f"{key} has {ours[key]}, not {one}" for key, one in wanted.items() if ours[key] != one
+        ]
+        holders = {address: key[0] for key, address in ours_before.items()}
+        found += [
+            f"{key} has {address}, the address of {holders[address]}"
+            for key, address in ours.items()
+            if holders.get(address, key[0]) != key[0]
         ]
         if len(set(ours.values())) < len(ours):
             found.append(f"an address is in use twice: {ours}")

@@ -195,26 +195,22 @@ async def _a_chain_of_the_operator(both):
 
 async def _boot(both, *, probe):
     other, site = both.sites
-
-    def addresses():
-        return {each for one in both.ours for each in one.addresses(4).items()}
-
-    before = addresses()
     await gather(site.cut_power(), both.reference.cut_power())
     await _start_node(site.host, other.host, site.ipv6)
     await gather(site.boot(), both.reference.boot())
     await gather(site.until_all_run(), both.reference.until_all_run())
-    # Docker's containers race for the addresses of their network, on a bridge too
-    racing = site.services.values() if isinstance(site, Compose) else ()
-    await both.check("a power cut", probe=probe, renumbered=racing)
-    assert addresses() == before
+    await both.check("a power cut", probe=probe, renumbered=_unnamed(both, site))
+
+
+def _unnamed(both, site):
+    """Return the services whose containers the runtime does not name when it starts at boot."""
+    return site.services.values() if isinstance(site, Compose) and both.release < (29, 0) else ()
 
 
 async def _restart_dockerd(both):
     site = both.sites[1]
     await gather(site.restart_daemon(), both.reference.restart_daemon())
-    # containers that start at once race for their addresses, on a bridge too
-    await both.check("a restart of dockerd", probe=True, renumbered=site.services.values())
+    await both.check("a restart of dockerd", probe=True, renumbered=_unnamed(both, site))
 
 
 async def _lose_a_host(both, lab):

@@ -74,7 +74,7 @@ class Allocator:
         self._out = EventBuffer(self._state_event)
         self._reads_deltas = lookups.reads_deltas
         state = LocalState(
-            options.name, universe, options.reuse_delay_s, has_cooldown=options.in_cluster
+            options.name, universe, options.reuse_delay_s, in_cluster=options.in_cluster
         )
         #: Addresses in use both here and on another host.
         self.duplicates = Duplicates(
@@ -135,7 +135,7 @@ class Allocator:
         """
         state = self.context.state
         notices = [state.load(stored), *map(state.adopt, in_use)]
-        state.cooldown.begin(stored.cooldown, now)
+        state.cooldown.add(stored.cooldown, now)
         self.context.stopped = stored.drained and notices[0] is None
         notices += [
             state.adopt(found) for found in on_bridge if state.allocations.at(found.addr) is None

@@ -318,7 +318,8 @@ class Donations:
 
         Three kinds of address are donated only if the requesting peer has no better donor: those
         whose last use began with a claim (*fixed* ones), recently freed ones (:mod:`.cooldown`),
-        and the last ``RESERVE`` addresses of a network.
+        and the last ``RESERVE`` addresses of a network. Of the other addresses, those that
+        containers have had come last (:mod:`.former`).
         """
         context, state = self._context, self._context.state
         others, network = context.subnets.others_in(wanted), context.subnets.around(wanted)
@@ -331,7 +332,8 @@ class Donations:
             runs = state.space.spare_runs(wanted, kept)
             block = max(runs, key=lambda run: run.size, default=None)
         else:
-            block = state.chunk_for(source, wanted, kept)
+            unused = state.chunk_for(source, wanted, kept.joined(state.former.ranges))
+            block = unused or state.chunk_for(source, wanted, kept)
         if block is not None and not (is_member and context.usable_in(wanted) <= RESERVE):
             return block
         block = block or state.chunk_for(source, wanted, others)

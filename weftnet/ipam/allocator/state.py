@@ -26,6 +26,7 @@ from weftnet.base.names import PeerName
 from weftnet.ipam.address import Range, format_address
 from weftnet.ipam.allocator.allocation_table import AllocationTable
 from weftnet.ipam.allocator.cooldown import Cooldown
+from weftnet.ipam.allocator.former import FormerAddresses
 from weftnet.ipam.allocator.journal import Journal
 from weftnet.ipam.allocator.space import Space
 from weftnet.ipam.rangeset import RangeSet
@@ -89,7 +90,7 @@ class LocalState:
     """The ring, space and allocations of this node."""
 
     def __init__(
-        self, name: PeerName, universe: Range, reuse_delay_s: float, *, has_cooldown: bool = False
+        self, name: PeerName, universe: Range, reuse_delay_s: float, *, in_cluster: bool = False
     ) -> None:
         self.name = name
         self.universe = universe
@@ -100,7 +101,8 @@ class LocalState:
         self.space = Space(self._journal)
         self.allocations = AllocationTable(self._journal)
         self.fixed = FixedAddresses()
-        self.cooldown = Cooldown(is_enabled=has_cooldown)
+        self.cooldown = Cooldown(in_cluster=in_cluster)
+        self.former = FormerAddresses({})
         #: See :meth:`weftnet.ipam.allocator.allocator.Allocator.set_leased`.
         self.leased: Mapping[int, bool] = {}
         #: Addresses of the range that are in use here but not ours; the order is irrelevant.
@@ -156,6 +158,7 @@ class LocalState:
             self.fixed = FixedAddresses(one.start for one in ring.owned(self.peer) if one.size == 1)
         else:
             self.fixed = FixedAddresses(filter(self.universe.contains, stored.fixed))
+        self.former = FormerAddresses(stored.former)
         for allocation in stored.allocations:
             self._record(allocation)
         self._checkpoint()
@@ -269,6 +272,12 @@ class LocalState:
             self._journal.record(self.outside.__setitem__, addr, None)
             del self.outside[addr]
         return held
+
+    def remember(self, ident: str, name: str, now: float) -> None:
+        """Record the addresses of ``ident`` as former ones of ``name``; start their cooldown."""
+        for held in self.allocations.of(ident):
+            self.former.add(held.addr, name)
+            self.cooldown.add([Range(held.addr, held.addr + 1)], now)
 
     def rename(self, allocation: Allocation) -> None:
         """Change the ident of an allocated address."""
@@ -453,6 +462,9 @@ class LocalState:
         if not self.cooldown.is_stored:
             change = msgspec.structs.replace(change, cooldown=tuple(self.cooldown.ranges))
             self.cooldown.is_stored = True
+        if self.former.unstored:
+            change = msgspec.structs.replace(change, former=self.former.unstored)
+            self.former.unstored = {}
         self._sealed = self.shown
         if entries or seeds:
             self._sealed = Shown(tuple(ring.entries), ring.seeds, owned)
