@@ -103,7 +103,7 @@ class Machine:
     ) -> None:
         self.name = name
         self.address = address
-        self._switch = switch
+        self.switch = switch
         self._directory = directory / name
         for part in ("upper", "work", "root"):
             (self._directory / part).mkdir(parents=True)
@@ -152,7 +152,7 @@ class Machine:
     def boot(self) -> None:
         """Switch the host on, and wait until systemd has started everything."""
         cgroups.delegate()
-        argv = [*self._switch.enter, "unshare", "--mount", "--propagation", "private"]
+        argv = [*self.switch.enter, "unshare", "--mount", "--propagation", "private"]
         argv += ["sh", "-c", _BOOT]
         with (self._directory / "console").open("ab") as console:
             self._nspawn = subprocess.Popen(
@@ -217,7 +217,7 @@ class Machine:
     def unplug(self) -> None:
         """Take the host's port out of the switch, until the host's next boot."""
         port = f"vb-{self._group}"  # as systemd-nspawn names it
-        subprocess.run([*self._switch.enter, "ip", "link", "set", port, "nomaster"], check=True)
+        subprocess.run([*self.switch.enter, "ip", "link", "set", port, "nomaster"], check=True)
 
     def power_off(self, patience_s: float = 60) -> None:
         """Shut the host down in order; after ``patience_s``, kill all its processes."""

@@ -83,6 +83,12 @@ def with_docker() -> str:
     return _with_package("docker", _cached_layer(_with_tools(), script))
 
 
+def workstation() -> str:
+    """Return the layers of a Debian with the package and systemd-resolved, and no runtime."""
+    # systemd-resolved replaces resolv.conf, so apt could not download in a layer above it.
+    return _with_package("workstation", str(debian()), "curl systemd-resolved")
+
+
 def with_programs(names: str) -> str:
     """Return the layers of a Debian with these packages of its own, and without ours."""
     script = f"""
@@ -133,9 +139,9 @@ def _cached_layer(lower: str, script: str) -> str:
     return f"{cached('layer', below.hexdigest() + script, fill)}/upper:{lower}"
 
 
-def _with_package(kind: str, lower: str) -> str:
-    """Return ``lower`` with a layer in which apt has installed our package."""
-    script = f"{_APT} update; {_APT} install /mnt/*.deb; systemctl enable systemd-networkd"
+def _with_package(kind: str, lower: str, others: str = "") -> str:
+    """Return ``lower`` with a layer in which apt has installed our package, and ``others``."""
+    script = f"{_APT} update; {_APT} install /mnt/*.deb {others}; systemctl enable systemd-networkd"
     digest = hashlib.sha256(f"{lower}{script}".encode() + package().read_bytes()).hexdigest()
     layer = _DIRECTORY / f"{kind}-{digest[:16]}"
     with _locked(kind):

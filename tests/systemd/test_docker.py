@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from tests.docs.pages import Page
-from tests.systemd import service
+from tests.systemd import roots, service
 from tests.systemd.docker import (
     NEEDS_DOCKER_HOSTS,
     REDIS_IMAGE,
@@ -326,6 +326,20 @@ def test_prometheus_discovers_each_replica(shop: Hosts) -> None:
             first.shell(f"docker run --rm --net=proxy busybox wget -qO- {target}")
             == f"{host.name}\n"
         )
+
+
+@pytest.mark.daily
+def test_a_machine_without_containers_reaches_the_service(shop: Hosts, tmp_path: Path) -> None:
+    first, _ = shop
+    with Machine("laptop", "192.0.2.20", roots.workstation(), tmp_path, first.switch) as laptop:
+        laptop.run("weft", "launch", "--detach", "--no-password", first.address)
+        try:
+            service.GUIDE.section("Reach it from your own machine").replay(retrying_curl(laptop))
+            laptop.run("weft", "expose", "--network", "shop_default")
+            ping = "exec 3<>/dev/tcp/db.shop_default.weave.local/6379; echo PING >&3; head -n 1 <&3"
+            until_sync(lambda: "PONG" in laptop.ask("bash", "-c", ping).stdout, "the database")
+        finally:
+            laptop.run("weft", "reset", "--force", "--yes")
 
 
 @pytest.mark.daily
