@@ -9,8 +9,10 @@ import json
 import tempfile
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import anyio
 import dns.message
@@ -36,6 +38,7 @@ from weftnet.mesh.node import MeshNode
 from weftnet.mesh.options import MeshOptions
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.local import AttachedContainer, Idents
+from weftnet.nameserver.registry import OwnedNames, Row
 from weftnet.nameserver.scopes import Scopes
 from weftnet.nameserver.server import Address
 from weftnet.nameserver.service import NameService, NameSettings
@@ -181,6 +184,48 @@ async def test_status_texts_match_the_vectors() -> None:
         assert found["Origin"] == str(US)
         assert b"weave_dns_entries 1\n" in metrics.exposition(view)
         assert report.summary(view)["DNS"]["Entries"] == 1
+
+
+@in_netns
+async def test_a_name_beyond_the_limit_is_refused() -> None:
+    with patch("weftnet.nameserver.table.ORIGIN_MAX", 2):
+        async with served() as api:
+            await _fill_the_table(api)
+
+
+async def _fill_the_table(api: Api) -> None:
+    api.containers.there["c"] = AttachedContainer(frozenset({1}), is_connected=True)
+    put = partial(api.client.put, "/name/weave:extern/192.0.2.7")
+    for name in ("one", "two", "two"):
+        assert (await put(content=f"fqdn={name}")).status_code == 204
+    for refused in (
+        await put(content="fqdn=three"),
+        await api.client.put("/name/c", content="fqdn=three"),
+    ):
+        assert refused.status_code == 400
+        assert "this host has 2, and the limit is 2" in refused.text
+    await api.client.delete("/name/weave:extern?fqdn=ONE")
+    assert (await api.client.put("/name/c", content="fqdn=web")).status_code == 204
+    assert api.rows() == ["two 192.0.2.7 weave:extern", "web 0.0.0.1 c"]
+    await api.client.delete("/name/weave:extern")
+    assert api.rows() == ["web 0.0.0.1 c"]
+
+
+@in_netns
+async def test_an_external_name_is_stored_apart_from_all_others() -> None:
+    rows = {Row(f"old{number}.weave.local.", 7) for number in range(50)}
+    with tempfile.TemporaryDirectory() as directory:
+        with StateStore.open(f"{directory}/") as state:  # as 0.6.0 stores them
+            await NameStore(state).save({"weave:extern": OwnedNames(rows)})
+        async with served(Path(directory)) as api:
+            with patch.object(NameStore, "save", autospec=True, side_effect=NameStore.save) as save:
+                await api.client.put("/name/weave:extern/192.0.2.7", content="fqdn=new")
+            written = (owned for call in save.call_args_list for owned in call.args[1].values())
+            assert [len(owned.rows) for owned in written] == [1]
+            await api.client.delete("/name/weave:extern?fqdn=old0")
+        async with served(Path(directory)) as api:
+            assert len(api.rows()) == 50
+            assert "old0 0.0.0.7 weave:extern" not in api.rows()
 
 
 @in_netns

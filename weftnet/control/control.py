@@ -399,7 +399,7 @@ class Control:
         """Add DNS, except in a pod. With ``--no-dns``, only announce the containers' endpoints."""
         if self.options.kubernetes:
             return None
-        from weftnet.control.names import learn_names, make_names, runtime_dns
+        from weftnet.control.names import learn_names, make_names, replies_to_ping, runtime_dns
         from weftnet.nameserver.scopes import Scopes
 
         records = self.containers.attachments.registry.of_containers
@@ -415,6 +415,7 @@ class Control:
             has_successor=lambda: self.has_successor,
         )
         if names is not None:
+            names.probe_holders(partial(replies_to_ping, self.link, self.mesh.node.options.name))
             self._add_task(Stage.NAMES, ControlPart(names.run, awaited=True))
             former = {*self._store.neighbours(), *self._owner_names()}
             learn = partial(learn_names, names, self.mesh, self.networks, former, keeper.reaches)

@@ -13,7 +13,7 @@ import anyio
 from msgspec.structs import replace
 
 from weftnet.base.address_plan import AddressPlan
-from weftnet.base.errors import ConfigError, WeftError
+from weftnet.base.errors import ConfigError, PlatformError, WeftError
 from weftnet.base.go.durations import parse_duration
 from weftnet.base.ip import Family, Interface, split_host_port
 from weftnet.base.names import PeerName
@@ -27,6 +27,7 @@ from weftnet.containers.runtimes.description import fetch_hostnames
 from weftnet.containers.service import ContainerService
 from weftnet.contract.networks import PODMAN_DOMAIN, NetworkEndpoint
 from weftnet.control.membership.mesh_service import MeshService
+from weftnet.control.router_link.link import LinkServer
 from weftnet.docker.endpoints import is_endpoint
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.ruleset import dns_table_name
@@ -52,6 +53,7 @@ _DOCKER_NAMESPACES: Final = "/var/run/docker/netns"
 _RETURN_S: Final = 5.0
 #: Maximum further time for a peer whose router is still reachable, and so will soon connect.
 _REACHABLE_S: Final = 25.0
+_PING_S: Final = 0.5
 
 
 class Containers:
@@ -247,6 +249,16 @@ async def learn_names(
     if networks is not None:
         await networks.fetch_records()
     names.end_learning()
+
+
+async def replies_to_ping(link: LinkServer, ourself: PeerName, peer: PeerName) -> bool:
+    """Return whether a peer's router replies to a ping. Raises PlatformError if none is sent."""
+    from weftnet.control.ping.sockets import open_prober
+
+    if (ready := link.core.ready) is None:
+        raise PlatformError("ping", str(peer), "this node's router is not ready")
+    async with open_prober(ourself, ready.interface, ready.bridge) as prober:
+        return await prober.ping(peer, 0, _PING_S) is not None
 
 
 def prepare_handover(options: ControlOptions) -> None:

@@ -22,6 +22,7 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from weftnet.base.signals import Signal
 from weftnet.contract.networks import NetworkEndpoint
 from weftnet.nameserver.directory import Directory, Located
 
@@ -50,6 +51,9 @@ class Holders:
         reaches: Callable[[int], bool],
         clock: Callable[[], float],
     ) -> None:
+        #: Emitted with a holder's peer, and a new container that has ceded its names to it. An idle
+        #: link does not show that the peer has died, so the receiver has to probe the peer.
+        self.ceded = Signal[[int, str]]()
         #: False until the endpoints of the other hosts have arrived.
         self.has_learned = False
         #: The keys of the standings that have changed, and are not stored yet.
@@ -107,8 +111,9 @@ class Holders:
             # It ran under a release without holders. Of two such copies, the older one is more
             # likely the original, so it gets the higher term.
             return Standing(endpoint.container, -int(running_since_s * 1000))
-        for origin, rival in self._rivals(endpoint):
+        for origin, rival in reversed(self._rivals(endpoint)):
             if self._reaches(origin):
+                self.ceded.emit(origin, endpoint.container)
                 return _ceding(endpoint, rival)
         # A holder that is created again keeps its term. So it cannot take the names back if its
         # host returns from a failure, and starts the container before it reaches the other hosts.

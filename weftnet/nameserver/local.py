@@ -198,14 +198,11 @@ class LocalNames:
         """Make a container the holder of its names, in place of its copies on other hosts.
 
         Raises:
-            ConfigError: the container is a replica or not attached, or the disk write failed.
+            ConfigError: the container is not attached, or the disk write failed.
         """
-        if not (unique := [each for each in self._host.endpoints([ident], {}) if each.unique]):
-            raise ConfigError(
-                "only a container that Docker or podman has put on a network, and that is not a "
-                "replica, has names to claim"
-            )
-        self._holders.claim(unique)
+        if not (endpoints := self._host.endpoints([ident], {})):
+            raise ConfigError(f'container "{ident}" is not attached on this host')
+        self._holders.claim(each for each in endpoints if each.unique)
         self._apply([ident])
         await self._save()
 

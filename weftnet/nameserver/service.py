@@ -19,8 +19,8 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import ExitStack
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, suppress
 from functools import lru_cache, partial
 from ipaddress import IPv4Interface, IPv4Network
 from itertools import chain, filterfalse
@@ -75,6 +75,8 @@ GOSSIP_DELAY_S: Final = 0.05
 DEBOUNCE_S: Final = 0.05
 #: Interval of reconciliations while an address cannot be served, or names wait to expire or merge.
 RETRY_S: Final = 5.0
+#: Maximum time for which a holder's host is probed. It exceeds the time-outs of a silent link.
+_PROBE_S: Final = 30.0
 #: Maximum number of client addresses whose responder is cached.
 _CLIENTS_MAX: Final = 16384
 #: Size of the response cache for clients that are on no isolated network.
@@ -261,6 +263,21 @@ class NameService:
         """Record that the node has the names of all peers that it can reach."""
         self.local.end_learning()
         self.learning.end()
+
+    def probe_holders(self, replies: Callable[[PeerName], Awaitable[bool]]) -> None:
+        """Give a new copy its names after all if the holder's host turns out to be dead.
+
+        ``replies`` pings a peer once. The pings make the router notice a link that is silent.
+        """
+
+        async def probe(origin: int, ident: str) -> None:
+            with anyio.move_on_after(_PROBE_S), suppress(WeftError):
+                while self._reaches(origin):
+                    if await replies(PeerName.from_int(origin)):
+                        return
+                await self.local.claim(ident)
+
+        self._holders.ceded.connect(lambda *ceded: self._tasks.start_soon(probe, *ceded))
 
     def reconcile_soon(self) -> None:
         """Reconcile with the host's addresses soon, because some have changed."""

@@ -163,6 +163,8 @@ class NetworksView:
                 "Peer": str(peer),
                 "Addresses": [str(address) for address in one.addresses],
                 "Names": one.names,
+                "Ready": one.ready,
+                "Unused": one.is_unused,
             }
 
     def _hosts(self, peers: Iterable[PeerName]) -> list[dict[str, Any]]:

@@ -69,6 +69,7 @@ or when weft status warns of an unused copy.
 
 Examples:
   weft dns-claim shop-db-1
+  weft dns-claim $(docker compose ps -q)
 """
 
 _LOOKUP: Final = """
@@ -137,12 +138,12 @@ def dns_remove(
 
 @app.command("dns-claim", help=_CLAIM)
 def dns_claim(
-    container: Annotated[str, typer.Argument(metavar="CONTAINER")],
+    containers: Annotated[list[str], typer.Argument(metavar="CONTAINER...")],
     http_addr: opt.HttpAddr = DEFAULT_HTTP_ADDR,
 ) -> None:
-    """Make a container the holder of its names."""
-    ident = _attached("dns-claim", http_addr, container)["Container"]
-    client.call(http_addr, "POST", f"/name/{ident}/claim")
+    """Make containers the holders of their names."""
+    for row in [_attached("dns-claim", http_addr, each) for each in containers]:
+        client.call(http_addr, "POST", f"/name/{row['Container']}/claim")
 
 
 @app.command("dns-lookup", help=_LOOKUP)

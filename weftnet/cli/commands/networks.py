@@ -63,7 +63,8 @@ app.add_typer(network)
 _PS = """
 List attached containers with their MAC and IP addresses. On a terminal the list is a table, which
 also has their networks and names. The entry weave:expose is the host itself. With --all-hosts, list
-the containers of all hosts, with a line for each of their networks.
+the containers of all hosts, with a line for each of their networks. A remark marks those that are
+not ready to serve, and unused copies.
 
 CONTAINER is a prefix of an ID in this list, or a name as for weft attach. With --all-hosts it may
 also be a DNS name, such as that of a Compose service.
@@ -277,10 +278,14 @@ def _networks_by_address(http_addr: str, rows: list[_Row]) -> dict[tuple[str, st
 
 def _format_endpoints(rows: list[_Row]) -> str:
     cells = (
-        (row["Network"], row["Label"] or _shown(row), row["Host"], " ".join(row["Addresses"]))
-        for row in rows
+        (row["Network"], row["Label"] or _shown(row), row["Host"], _addresses(row)) for row in rows
     )
     return _table(("NETWORK", "CONTAINER", "HOST", "ADDRESSES"), cells)
+
+
+def _addresses(row: _Row) -> str:
+    remark = "" if row.get("Ready", True) else " (not ready)"
+    return " ".join(row["Addresses"]) + (" (unused copy)" if row.get("Unused") else remark)
 
 
 def _matching_endpoints(text: str, rows: list[_Row]) -> set[str]:
