@@ -407,6 +407,7 @@ def test_troubleshooting_connections_and_containers(hosts: list[Machine]) -> Non
     drop(first)
 
     first.run("weft", "expose", "-h", "gate")
+    first.shell("ip netns add web1 && weft attach web1")  # only containers need forwarding
     shows(first, "weft status", "forwarding-disabled")
     containers.section("No route out of the overlay").replay(run)
     containers.section("A name does not resolve").replay(run)
