@@ -20,6 +20,7 @@ import msgspec
 from weftnet.base import ip
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.errors import CniError, WeftError
+from weftnet.base.threads import run_in_thread
 from weftnet.cni import fields
 from weftnet.cni.call_order import CallTimer
 from weftnet.cni.cni_networks import CniNetworks
@@ -48,7 +49,8 @@ from weftnet.cni.result import Route, decode
 from weftnet.cni.weave_net import Naming, Resolvers, WeaveNet
 from weftnet.containers.attachments import Attachments
 from weftnet.containers.records import Attachment
-from weftnet.contract.networks import PODMAN_DOMAIN, NamedNetwork
+from weftnet.containers.runtimes.podman import Podman
+from weftnet.contract.networks import PODMAN_DOMAIN, NamedNetwork, is_replica
 from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet
 from weftnet.ipam.mapping import AddressMapping
 from weftnet.ipam.service import IpamService, mapping_of
@@ -233,11 +235,13 @@ class PodmanNet(WeaveNet):
             plan, is_here = await self._plan_isolated(call, config, netns, setup, named), True
         else:
             plan, is_here = await self._plan_open(call, config, netns, setup, subnet)
+        # netavark passes no labels of the container, so read them from podman's database
+        labels = await run_in_thread(Podman(self._host.files).labels, setup.container)
         cni_record = CniRecord(
             ports=setup.ports,
             ports6=setup.ports6,
             routed_here=network.default_route and is_here,
-            unique=not network.replicas,
+            unique=not (network.replicas or is_replica(labels)),
         )
         record = await self._attach(
             call, config, netns, plan, addresses=specs, cni_record=cni_record

@@ -9,7 +9,7 @@ import struct
 import pytest
 
 from tests.migration.bolt_file import BRANCH, LEAF, PAGE_SIZE, bolt_file, leaf_body, meta, page
-from weftnet.migration.bolt import BoltError, read_bucket, write_bucket
+from weftnet.state.bolt import BoltError, read_bucket, write_bucket
 from weftnet.state.file import BOLT_START_LEN, is_bolt
 
 VALUES = {b"ring": b"r" * 50, b"peername": b"\6\0\xff", b"empty": b""}

@@ -16,7 +16,6 @@ from weftnet.base.names import PeerName
 from weftnet.host.files import HostFiles
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.store import Allocation, RingEntry
-from weftnet.migration.bolt import BoltError
 from weftnet.migration.weave_file import (
     WeaveState,
     WeaveStateFile,
@@ -24,6 +23,7 @@ from weftnet.migration.weave_file import (
     find,
     is_weave_state,
 )
+from weftnet.state.bolt import BoltError
 
 
 def held(cidr: str, ident: str, *, is_container: bool = False) -> Allocation:

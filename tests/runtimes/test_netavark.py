@@ -11,6 +11,7 @@ import shutil
 import socket
 import tempfile
 from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
@@ -39,13 +40,14 @@ HELLO = "exec nc -ll -p 80 -e echo hello"
 Pair = tuple[Podman5, Podman5]
 
 
-@pytest.fixture(scope="module")
-async def shared(anyio_backend: object) -> AsyncIterator[Pair]:
+@asynccontextmanager
+async def connected_pair(*options: str) -> AsyncIterator[Pair]:
+    """Launch two nodes with ``options``, and give each host a podman."""
     with tempfile.TemporaryDirectory(prefix="weft-") as directory:
         async with Lab(2, containers=0) as lab:
             one, two = lab.hosts
-            await one.start_weft(peers=[two.address])
-            await two.start_weft(peers=[one.address])
+            await one.start_weft(*options, peers=[two.address])
+            await two.start_weft(*options, peers=[one.address])
             await one.wait_established(1)
             for host in lab.hosts:
                 host.sysctl({"net/ipv4/ip_forward": 0})
@@ -55,6 +57,12 @@ async def shared(anyio_backend: object) -> AsyncIterator[Pair]:
             yield first, second
             for each in (first, second):
                 wait_for_cleanup(each.node)
+
+
+@pytest.fixture(scope="module")
+async def shared(anyio_backend: object) -> AsyncIterator[Pair]:
+    async with connected_pair() as hosts:
+        yield hosts
 
 
 @pytest.fixture

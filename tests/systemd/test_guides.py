@@ -85,7 +85,7 @@ def hosts(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[list[Machi
             host.write("/etc/containers/storage.conf", STORAGE)
             host.write("/etc/resolv.conf", "")
             busybox = host.path("/usr/bin/busybox")
-            layer = layer_of({"bin/sleep": busybox, "bin/ping": busybox})
+            layer = layer_of({f"bin/{name}": busybox for name in ("sleep", "ping", "sh")})
             settings = {"Cmd": ["/bin/sleep", "3600"], "StopSignal": "SIGKILL"}
             write_images([layer], {IMAGE: settings}, host.path("/root/image.tar"))
             host.shell(f"podman tag $(podman pull --quiet oci-archive:/root/image.tar) {IMAGE}")
@@ -301,6 +301,36 @@ def test_dns(hosts: list[Machine]) -> None:
     address = host.run("weft", "dns-lookup", "web1.weave.local").strip()
     assert f"bytes from {address}" in said
     assert re.search(rf"^web1 +{re.escape(address)} ", said, re.MULTILINE)
+
+
+@pytest.mark.daily
+def test_health_checks_of_podman(hosts: list[Machine]) -> None:
+    """Debian's podman has CNI and a bbolt database, and runs the health checks with systemd."""
+    (host,) = hosts
+    host.shell("weft launch --detach; weft setup-cni --wait 30; weft expose; mkdir /root/well")
+    for name, network in (("steady", "none"), ("attached", "none"), ("by-cni", "weave")):
+        check = (f"--health-cmd=test -e /well/{name}", "--health-interval=1s", "--health-retries=1")
+        options = (f"--network={network}", "--volume=/root/well:/well", "--stop-signal=TERM")
+        container(host, name, *options, *(() if name == "steady" else check))
+    steady, attached = (
+        host.run("weft", "attach", "--hostname=app", name).strip()
+        for name in ("steady", "attached")
+    )
+    host.run("weft", "dns-add", "by-cni", "-h", "app.weave.local")
+    by_cni = host.run("weft", "dns-lookup", "by-cni.weave.local").strip()
+
+    def resolves_to(*addresses: str) -> bool:
+        return set(host.run("weft", "dns-lookup", "app.weave.local").split()) == {*addresses}
+
+    until_sync(lambda: resolves_to(steady), "the checks fail")
+    host.shell("touch /root/well/attached /root/well/by-cni")
+    until_sync(lambda: resolves_to(steady, attached, by_cni), "the checks pass")
+    host.shell("rm /root/well/attached")
+    until_sync(lambda: resolves_to(steady, by_cni), "one check fails")
+    # The first process of a container ignores SIGTERM, so the container keeps running.
+    host.shell("systemd-run podman rm --force --time 600 by-cni")
+    until_sync(lambda: resolves_to(steady), "the other container is stopping")
+    assert by_cni in host.run("weft", "ps")
 
 
 def test_host_access(hosts: list[Machine]) -> None:

@@ -28,6 +28,7 @@ _PROGRAMS = (
 )
 _TESTS = {
     "netavark": "tests/runtimes/test_netavark.py",
+    "health": "tests/runtimes/test_podman_health.py",
     "differential": "tests/runtimes/differential/test_bridges.py::test_podman",
 }
 _WITH_CGROUP_V2 = ("unshare", "--mount", "--cgroup", "bash", "tests/versions/cgroup_v2.sh")

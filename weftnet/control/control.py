@@ -399,7 +399,13 @@ class Control:
         """Add DNS, except in a pod. With ``--no-dns``, only announce the containers' endpoints."""
         if self.options.kubernetes:
             return None
-        from weftnet.control.names import learn_names, make_names, replies_to_ping, runtime_dns
+        from weftnet.control.names import (
+            follow_podman,
+            learn_names,
+            make_names,
+            replies_to_ping,
+            runtime_dns,
+        )
         from weftnet.nameserver.scopes import Scopes
 
         records = self.containers.attachments.registry.of_containers
@@ -417,6 +423,8 @@ class Control:
         if names is not None:
             names.probe_holders(partial(replies_to_ping, self.link, self.mesh.node.options.name))
             self._add_task(Stage.NAMES, ControlPart(names.run, awaited=True))
+            follow = partial(follow_podman, names.local, self.containers)
+            self._add_task(Stage.NAMES, ControlPart(follow))
             former = {*self._store.neighbours(), *self._owner_names()}
             learn = partial(learn_names, names, self.mesh, self.networks, former, keeper.reaches)
             self._add_task(Stage.NAMES, ControlPart(learn))

@@ -17,6 +17,7 @@ from weftnet.base.errors import ConfigError, PlatformError, WeftError
 from weftnet.base.go.durations import parse_duration
 from weftnet.base.ip import Family, Interface, split_host_port
 from weftnet.base.names import PeerName
+from weftnet.base.reconciler import keep_running
 from weftnet.base.trigger import Trigger
 from weftnet.cni.cni_record import CniRecord
 from weftnet.containers.liveness.core import ContainerState
@@ -24,6 +25,7 @@ from weftnet.containers.liveness.service import ContainerLiveness, LivenessVerdi
 from weftnet.containers.liveness.sources import RUNTIME_ID, runtime_state, runtimes, sockets_of
 from weftnet.containers.records import Attachment, Key
 from weftnet.containers.runtimes.description import fetch_hostnames
+from weftnet.containers.runtimes.podman import PodmanReadiness
 from weftnet.containers.service import ContainerService
 from weftnet.contract.networks import PODMAN_DOMAIN, NetworkEndpoint
 from weftnet.control.membership.mesh_service import MeshService
@@ -259,6 +261,35 @@ async def replies_to_ping(link: LinkServer, ourself: PeerName, peer: PeerName) -
         raise PlatformError("ping", str(peer), "this node's router is not ready")
     async with open_prober(ourself, ready.interface, ready.bridge) as prober:
         return await prober.ping(peer, 0, _PING_S) is not None
+
+
+async def follow_podman(names: LocalNames, containers: ContainerService) -> None:
+    """Keep the readiness of podman's containers current, until cancelled."""
+    registry = containers.attachments.registry
+    podman = PodmanReadiness(containers.attachments.host.files, names.set_ready)
+
+    def is_podmans(record: Attachment) -> bool:
+        if (entry := containers.persistent.entries.get(record.key)) is not None:
+            return bool(entry.origin.pid_file)
+        # Other runtimes of CNI give a namespace with the name, or have ids of another form.
+        is_named_alone = CniRecord.of(record).pod.keys() == {"K8S_POD_NAME"}
+        return is_named_alone and bool(RUNTIME_ID.fullmatch(record.container))
+
+    def follow_if_new(ident: str) -> bool:
+        if ident in podman.followed or not any(map(is_podmans, registry.by_container.find(ident))):
+            return False
+        podman.follow(ident)
+        return True
+
+    def drop_if_detached(key: Key) -> None:
+        if key[0] not in registry.by_container:
+            podman.followed.pop(key[0], None)
+
+    names.awaits_readiness = follow_if_new
+    registry.changed.connect(drop_if_detached)
+    for record in registry.records:
+        follow_if_new(record.container)
+    await keep_running("follow the health of podman's containers", podman.run)
 
 
 def prepare_handover(options: ControlOptions) -> None:

@@ -37,7 +37,7 @@ from weftnet.ipam.address import ADDRESS_MAX, AddressError, Cidr
 from weftnet.ipam.ring.ring import RingError, check_entries
 from weftnet.ipam.store import Allocation
 from weftnet.ipam.wire import RingState, decode_ring, encode_ring
-from weftnet.migration.bolt import BoltError, read_bucket, write_bucket
+from weftnet.state.bolt import BoltError, read_bucket, write_bucket
 from weftnet.state.file import BOLT_START_LEN, is_bolt
 
 BUCKET: Final = b"top"

@@ -12,7 +12,7 @@ where None means all owners.
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Protocol
@@ -111,6 +111,9 @@ class LocalNames:
         self.unmanaged_changed = Signal[[Idents, list[str]]]()
         #: Emitted with the owner whenever a name is registered, even if it has the name already.
         self.registered = Signal[[str]]()
+        #: Called before a container is named. True means that it does not count as ready until
+        #: :meth:`set_ready` says so.
+        self.awaits_readiness: Callable[[str], bool] = lambda _: False
         #: Retries a write of the state file that has failed. NameService runs it.
         self.saver = Reconciler("store DNS records", self._save)
         self._channels = channels
@@ -158,6 +161,7 @@ class LocalNames:
         if (attached := self._attached(ident)) is not None:
             full = [found for name in names if (found := self._domain.of_container(name))]
             self._require_room(ident, {Row(one, at) for one in full for at in attached.addresses})
+            self._withhold(ident)
             self._registry.name(ident, full, attached.addresses)
             if full:
                 self._registry.set_primary(ident, full[0])
@@ -179,6 +183,7 @@ class LocalNames:
             addresses = attached.addresses.intersection(map(int, endpoint.addresses))
             rows |= {Row(name, address) for name in names for address in addresses}
             listed += full
+        self._withhold(ident)
         self._registry.name_endpoints(
             ident, rows, {*filter(None, map(self._domain.of_container, former))}
         )
@@ -261,6 +266,10 @@ class LocalNames:
 
     def _attached(self, ident: str) -> AttachedContainer | None:
         return self._host.attached([ident]).get(ident)
+
+    def _withhold(self, ident: str) -> None:
+        if self.awaits_readiness(ident):
+            self._registry.set_ready(ident, is_ready=False)
 
     def _require_room(self, ident: str, rows: Iterable[Row]) -> None:
         new = [row.address for row in rows if not self._registry.has(ident, row)]

@@ -1,4 +1,4 @@
-"""Reader and writer of bbolt files: the key-value store that Weave Net keeps its state in.
+"""Reader and writer of bbolt files: the key-value store of Weave Net and of older podman releases.
 
 The file is a tree of pages; numbers are little-endian.
 
@@ -82,6 +82,19 @@ def read_bucket(file: bytes, name: bytes, keys: Collection[bytes]) -> dict[bytes
                 if not flags & _IS_BUCKET and key in keys
             }
     return {}
+
+
+def read_nested(file: bytes, name: bytes) -> Iterator[tuple[bytes, dict[bytes, memoryview]]]:
+    """Yield the name and the values of each bucket in the top-level bucket ``name``.
+
+    Raises:
+        BoltError: the file is damaged.
+    """
+    reader = _Reader(memoryview(file))
+    for _, top, outer in reader.leaves(reader.page(reader.meta.root)):
+        for _, inner, bucket in reader.leaves(reader.bucket_page(outer)) if top == name else ():
+            leaves = reader.leaves(reader.bucket_page(bucket))
+            yield bytes(inner), {bytes(key): value for _, key, value in leaves}
 
 
 def write_bucket(name: bytes, values: Mapping[bytes, bytes]) -> bytes:
