@@ -23,6 +23,7 @@ from weftnet.nameserver.table import NameTable
 
 SHOP = Membership("shop", (ip_network("10.40.0.0/24"), ip_network("fd00::/120")), isolated=True)
 HOSTS = [NamedHost(n, f"h{n}.host", (int(ip_address(f"192.0.2.{n}")),)) for n in (1, 2, 3)]
+HOSTS.append(NamedHost(9, "laptop.host", (int(ip_address("192.0.2.9")),), is_client=True))
 BOTH = ["10.40.0.1", "10.40.0.2"]
 
 
@@ -131,6 +132,7 @@ def test_each_replica_has_a_name_whether_or_not_it_is_ready(service, runtime):
 def test_hosts_have_names(service):
     client = service.client(Runtime.DOCKER)
     assert resolve(client, "h2.host.weave.local") == ["192.0.2.2"]
+    assert resolve(client, "laptop.host.weave.local") == ["192.0.2.9"]
     assert resolve(client, "h2.host.weave.local", "AAAA") == []
     assert resolve(client, "host.weave.local") == ["192.0.2.1", "192.0.2.2", "192.0.2.3"]
     found = targets(ask(client, "_6782._tcp.host.weave.local", "SRV"))

@@ -53,7 +53,7 @@ from weftnet.nameserver.directory import Directory, Scope
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.forwarder import PORT, DnsForwarder
 from weftnet.nameserver.holders import Holders
-from weftnet.nameserver.hosts import hosts_of
+from weftnet.nameserver.hosts import NamedHost, hosts_of
 from weftnet.nameserver.listeners import Listeners
 from weftnet.nameserver.local import EndpointNames, Host, Idents, LocalNames
 from weftnet.nameserver.namespaces import NamespaceServers
@@ -151,7 +151,7 @@ class NameService:
         self._channels = (NameChannel(*shell, has_path=has_path), self._ipv6)
         self._tables = [each.table for each in self._channels]
         self._gossip = {each: mesh.channel(each.wire.channel, each) for each in self._channels}
-        self._directory = Directory(self._tables, settings.domain, partial(hosts_of, mesh))
+        self._directory = Directory(self._tables, settings.domain, self._hosts)
         self._holders = Holders(store.standings.load(), self._directory, self._reaches, time.time)
         self.local = LocalNames(self._channels, settings.domain, store, host, self._holders)
         self._resolvers = HostResolvers(partial(files.path, settings.options.resolv_conf))
@@ -387,6 +387,10 @@ class NameService:
             self._listeners.drop_queries()
         else:
             self._listeners.close()
+
+    def _hosts(self) -> Iterator[NamedHost]:
+        networks = self._scopes.networks
+        return hosts_of(self._mesh, () if networks is None else networks.clients())
 
     def _reaches(self, origin: int) -> bool:
         peer = PeerName.from_int(origin)
