@@ -26,6 +26,7 @@ from weftnet.nameserver.directory import Directory, Membership, Runtime, Scope
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.embedded import addresses_in
 from weftnet.nameserver.exchange import UpstreamExchange, question_of
+from weftnet.nameserver.hosts import NamedHost
 from weftnet.nameserver.responder import DATAGRAM_LEN_MAX, Responder, ScopedResponder
 from weftnet.nameserver.table import NameTable
 from weftnet.nameserver.wire import WIRE4, WIRE6, Wire, encode_request
@@ -89,7 +90,9 @@ def dns_query(data: bytes) -> None:
     for table, first in zip(tables, (0x0A200000, MAPPED), strict=True):
         names = [Name("web.weave.local.", int(PEERS[1]), "c", first + at) for at in range(60)]
         table.merge([(name, NEW) for name in names], NOW)
-    responder = Responder(Directory(tables, Domain()), 1, random.Random(1))
+    hosts = [NamedHost(int(PEERS[1]), "h2.host", (0xC0000202,))]
+    directory = Directory(tables, Domain(), lambda: hosts)
+    responder = Responder(directory, 1, random.Random(1))
     for tcp in (False, True):
         reply = responder.respond(data, tcp=tcp)
         if reply:
@@ -101,7 +104,7 @@ def dns_query(data: bytes) -> None:
     members = (Membership("weave", (ip_network("10.32.0.0/12"),)),)
     for runtime in Runtime:
         scope = Scope(members, runtime, forwards=False)
-        scoped = ScopedResponder(Directory(tables, Domain()), scope, 1, random.Random(1))
+        scoped = ScopedResponder(directory, scope, 1, random.Random(1))
         assert scoped.respond(data) is not None
     addresses_in(data)
     question_of(data)
