@@ -214,19 +214,50 @@ async def use_resolved(host: Host) -> None:
     """Give a host a system bus, and systemd-resolved as the resolver of its programs."""
     start_upstream(host)
     (host.run_path / "bus.conf").write_text(BUS)
-    start_resolved(host, UPSTREAM)
+    first = start_resolved(host, UPSTREAM)  # It makes the user whom the bus has to know.
 
     async def resolves() -> bool:
         return await dig(host, "@127.0.0.53", "www.example.org") == [FOREIGN]
 
     await until(resolves, "systemd-resolved runs")
-    await host.run("sh", "-c", f"mkdir -p /run/dbus; mount --bind {STUB} /etc/resolv.conf")
-    host.spawn("dbus-daemon", "--nofork", f"--config-file=/run/{host.name}/bus.conf")
+    await first.stop()
+    await host.run("mkdir", "-p", "-m755", "/run/dbus")
+    await host.run("dbus-daemon", "--fork", f"--config-file=/run/{host.name}/bus.conf")
+    start_resolved(host, UPSTREAM)
+    await until(resolves, "systemd-resolved runs with the bus")
+    await host.run("mount", "--bind", STUB, "/etc/resolv.conf")
 
 
-@pytest.mark.skipif(RESOLVED is None, reason="systemd-resolved is not installed")
-async def test_names_with_systemd_resolved(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.fixture
+def resolvectl(monkeypatch: pytest.MonkeyPatch) -> None:
+    if RESOLVED is None:
+        pytest.skip("systemd-resolved is not installed")
     monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{PACKAGES}/systemd-resolved/usr/bin")
+
+
+@pytest.mark.usefixtures("resolvectl")
+async def test_resolved_keeps_its_fallback_servers() -> None:
+    async with Lab(1, containers=0) as lab:
+        (host,) = lab.hosts
+        settings = f"[Resolve]\nDNS=\nFallbackDNS={UPSTREAM}\nCache=no\n".encode()
+        path = "/run/systemd/resolved.conf.d/2.conf"
+        await host.run("install", "-Dm644", "/dev/stdin", path, stdin=settings)
+        await host.run("mount", "--bind", "/dev/null", "/etc/resolv.conf")
+        await use_resolved(host)
+        await host.start_weft(attach=False)
+        (address,) = await host.expose("-h", "gate")
+
+        async def resolves(name: str, found: str) -> bool:
+            return await dig(host, name) == [found]
+
+        await host.run("resolvectl", "dns", "eth0", "127.0.0.4")  # as DHCP would
+        await until(lambda: resolves("gate.weave.local", address), "the node gets its queries")
+        await host.run("resolvectl", "revert", "eth0")
+        await until(lambda: resolves("www.example.org", FOREIGN), "the fallback is in use again")
+
+
+@pytest.mark.usefixtures("resolvectl")
+async def test_names_with_systemd_resolved() -> None:
     async with Lab(2, containers=0) as lab:
         server, admin = lab.hosts
         (docker,) = await start_dockers(server)
