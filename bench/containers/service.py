@@ -33,12 +33,7 @@ from weftnet.linux.netns import Netns
 
 ROUNDS: Final = 3
 #: The operations that no request should notice.
-OPERATIONS: Final = {
-    "update": "a rolling update",
-    "reboot": "a clean reboot of a replica's host",
-    "set": "weft set on the proxy's host",
-    "move": "a move",
-}
+OPERATIONS: Final = ("update", "reboot", "set", "move")
 _REPLICA: Final = "shop-app-1"
 _NAME: Final = "shop-app"
 _RESOLVER: Final = "127.0.0.11"
@@ -75,9 +70,16 @@ def _measure_rounds(hosts: Hosts, rounds: int) -> Figures:
     withdrawn_ms: Rounds = {}
     for number in range(rounds):
         service.start(hosts)
-        add_round(withdrawn_ms, {"unhealthy": _fail_health_check(hosts)})
-        add_round(withdrawn_ms, {"stop": _stop(hosts)})
-        add_round(withdrawn_ms, {"dead": _cut_power(hosts)})
+        for name, lose in (
+            ("unhealthy", _fail_health_check),
+            ("stop", _stop),
+            ("dead", _cut_power),
+        ):
+            _until_both_serve(hosts)
+            time.sleep(_SETTLE_S)
+            with service.requesting(first) as sent:
+                add_round(withdrawn_ms, {name: lose(hosts)})
+            requests.setdefault(name, []).append(sent)
         operations: dict[str, Callable[[], object]] = {
             "update": partial(service.follow, hosts, "Update"),
             "reboot": partial(_reboot, hosts),
@@ -101,12 +103,14 @@ def evaluate(requests: dict[str, list[service.Requests]], withdrawn_ms: Rounds) 
     by_round = [sum(each) for each in zip(*failed.values(), strict=True)]
     text = "failed requests in an update, a move, a reboot and weft set, in all rounds"
     figures.put("service_failed_requests", sum(by_round), text, at_most(0), "0", rounds=by_round)
-    durations_s = [one for sent in requests.values() for each in sent for one in each.durations_s]
+    durations_s = [
+        one for name in OPERATIONS for each in requests[name] for one in each.durations_s
+    ]
     figures.put("service_requests", len(durations_s), "requests sent meanwhile", form="0")
     figures.put("service_slowest_ms", max(durations_s) * 1e3, "the slowest of them", form="0 ms")
     for name, counts in failed.items():
         figures.put(f"service_{name}_failed_requests", sum(counts), rounds=counts)
-        figures.details[name] = [each.failures for each in requests[name]]
+    figures.details.update({name: [one.failures for one in requests[name]] for name in requests})
 
     worse = list(map(max, withdrawn_ms["unhealthy"], withdrawn_ms["stop"], strict=True))
     text = "from unhealthy or the stop signal until no host hands the address out, the worse"
@@ -115,6 +119,8 @@ def evaluate(requests: dict[str, list[service.Requests]], withdrawn_ms: Rounds) 
         figures.median(f"name_withdrawn_{name}_ms", withdrawn_ms[name])
     text = "the same after a power cut of the replica's host"
     figures.median("dead_host_name_ms", withdrawn_ms["dead"], text, at_most(4000), "0 ms")
+    lost = [len(each.failures) for each in requests["dead"]]
+    figures.median("dead_host_failed_requests", lost, "failed requests in a power cut", form="0")
     return figures
 
 
@@ -126,7 +132,6 @@ def _reboot(hosts: Hosts) -> None:
 def _fail_health_check(hosts: Hosts) -> float:
     """Take the second replica's page away; return the ms from "unhealthy" to its withdrawal."""
     host = hosts[1]
-    _until_both_serve(hosts)
     since_s = time.time()
     with _watching(hosts, _address(host)) as watches:
         host.run("docker", "exec", _REPLICA, "mv", "/tmp/index.html", "/tmp/away")
@@ -138,7 +143,6 @@ def _fail_health_check(hosts: Hosts) -> float:
 def _stop(hosts: Hosts) -> float:
     """Stop the second replica; return the ms from the stop signal to its withdrawal."""
     host = hosts[1]
-    _until_both_serve(hosts)
     since_s = time.time()
     with _watching(hosts, _address(host)) as watches:
         host.run("docker", "stop", _REPLICA)
@@ -150,7 +154,6 @@ def _stop(hosts: Hosts) -> float:
 def _cut_power(hosts: Hosts) -> float:
     """Cut the second host's power; return the ms until the first withdraws its replica."""
     first, second = hosts
-    _until_both_serve(hosts)
     with _watching((first,), _address(second)) as watches:
         # Without its cable, the host cannot close its connections when its processes are killed.
         cut_s = time.time()

@@ -182,6 +182,7 @@ def test_a_service_counts_all_failures_and_takes_the_worse_withdrawal_of_each_ro
     requests = {name: [Requests([0.01, 0.02]), Requests([0.01])] for name in service.OPERATIONS}
     requests["reboot"][0] = Requests([0.01, 1.5], ["slow"])
     requests["move"][1] = Requests([0.5, 0.5], ["502", "502"])
+    requests["dead"] = [Requests([5] * 4, ["timeout"] * 4)] * 2
     withdrawn_ms = {"unhealthy": [30, 700], "stop": [500, 40], "dead": [1000, 2000]}
     figures = service.evaluate(requests, withdrawn_ms)
     failed = figures["service_failed_requests"]
@@ -191,6 +192,7 @@ def test_a_service_counts_all_failures_and_takes_the_worse_withdrawal_of_each_ro
     assert figures["name_withdrawn_ms"].rounds == [500, 700]
     assert figures["name_withdrawn_ms"].verdict() == "missed"
     assert figures["dead_host_name_ms"].value == 1500
+    assert figures["dead_host_failed_requests"].value == 4
     assert_fills_page("service", figures)
 
 
