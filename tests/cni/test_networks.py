@@ -8,6 +8,7 @@ from contextlib import ExitStack, asynccontextmanager, closing
 from ipaddress import IPv4Network, ip_interface
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import anyio
 import pytest
@@ -28,7 +29,7 @@ from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.netavark.podman_networks import PodmanNetworks
 from weftnet.cni.request import CniRequest
 from weftnet.cni.service import CniService, CniSettings, NamedNetworks
-from weftnet.containers.local_networks import NetworkReferences
+from weftnet.containers.local_networks import ATTACH, CNI, NetworkReferences
 from weftnet.contract.networks import NetworkRequest
 from weftnet.host.files import HostFiles
 from weftnet.networks.service import NetworkService
@@ -243,3 +244,21 @@ async def test_an_inherited_name_outlasts_its_containers(tmp_path: Path) -> None
         await cni.node.detach("a", everything=True)
         await cni.references.drop_unused()
         assert cni.isolation() == {"nomad": False}
+
+
+@on_a_host
+async def test_a_round_acquires_only_the_networks_that_lack_a_reference(tmp_path: Path) -> None:
+    async with serving(tmp_path) as cni:
+        names = [f"net{number}" for number in range(5)]
+        for name in names:
+            await cni.add(name, name)
+            await cni.references.drop(name, CNI)  # its container keeps the network
+        await cni.service.acquire(NetworkRequest("net3"), CNI)
+        await cni.service.drop("net3", ATTACH)
+        with (
+            new_netns() as netns,
+            mock.patch.object(cni.service, "acquire", wraps=cni.service.acquire) as acquire,
+        ):
+            await cni.node.attach("by-hand", netns, f"net:{cni.service.get('net3').subnet}")
+            await cni.references._keep_used()
+        assert [call.args[0].name for call in acquire.call_args_list] == ["net3"]

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import time
 from ipaddress import IPv4Interface, IPv4Network
+from unittest import mock
 
 import anyio
 import pytest
@@ -15,13 +16,19 @@ from weftnet.base.address_plan import IPV4_ONLY
 from weftnet.containers.records import Attachment, has_link
 from weftnet.contract.networks import NetworkRequest
 from weftnet.control.names import Containers
+from weftnet.host.files import HostFiles
+from weftnet.mesh.newcomers import never_recursive
+from weftnet.mesh.node import MeshNode
+from weftnet.mesh.options import MeshOptions
 from weftnet.nameserver.channel import NameChannel
 from weftnet.nameserver.directory import Directory
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.holders import Holders
 from weftnet.nameserver.local import EndpointNames, LocalNames
 from weftnet.nameserver.scopes import Scopes
+from weftnet.nameserver.service import NameService, NameSettings
 from weftnet.nameserver.store import NameStore
+from weftnet.options.node import NameOptions
 from weftnet.state.store import StateStore
 
 pytestmark = pytest.mark.anyio
@@ -95,3 +102,35 @@ async def test_a_full_comparison_changes_nothing(tmp_path, seed):
                     assert found <= having
                     assert found or not having
             assert seen == {"weave", "front"}
+
+
+async def test_a_network_that_comes_or_goes_rereads_only_its_own_containers(tmp_path):
+    def attached(ident, address, network=""):
+        addresses = (IPv4Interface(address),)
+        return Attachment(ident, "ethwe", ident, "weave", "lo", network, addresses=addresses)
+
+    records = [
+        attached("default", "10.32.0.100/24"),
+        attached("by-subnet", "10.32.0.2/28"),
+        attached("by-name", "10.32.0.200/28", "back"),
+    ]
+    with StateStore.open(f"{tmp_path}/") as state:
+        async with running(state) as (networks, _):
+            scopes = Scopes(networks, IPV4_ONLY, lambda _: records)
+            names = NameService(
+                NameSettings(NameOptions(), Domain(), (), ("weave",), 4.0),
+                MeshNode(MeshOptions(networks.name, "host1", 1), is_recursive=never_recursive),
+                NameStore(state),
+                Containers(scopes, "weave", (), has_link),
+                scopes,
+                HostFiles(),
+            )
+            names.namespaces = mock.Mock()  # only a running service has it
+            names._follow_networks()
+            with mock.patch.object(names, "containers_changed") as reread:
+                for name, subnet in (("front", "10.32.0.0/28"), ("empty", "10.32.0.16/28")):
+                    await networks.acquire(NetworkRequest(name, IPv4Network(subnet)), "attach")
+                await networks.acquire(NetworkRequest("back", isolated=False), "cni")
+                await networks.drop("front", "attach")
+            wanted = [{"by-subnet"}, {"by-name", "default"}, {"by-subnet"}]
+            assert [call.args[0] for call in reread.call_args_list] == wanted

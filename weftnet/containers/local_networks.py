@@ -309,13 +309,23 @@ class NetworkReferences:
         """Acquire the isolated networks that have attachments but lack a reference for them."""
         if self.service.networks():
             users = self.service.users()
+            referenced = {name for name, each in users.items() if ATTACH in each}
             await attempt_all(
                 self._keep_joined(network)
                 for subnet, records in self._by_subnet().items()
-                if (network := self.isolated_at(subnet)) is not None
+                if not self._is_kept(subnet, referenced)
+                and (network := self.isolated_at(subnet)) is not None
                 and not network.conflict
                 and _needs_reference(records, users.get(network.name, ()))
             )
+
+    def _is_kept(self, subnet: IPv4Network, referenced: Collection[str]) -> bool:
+        """Return whether the host has joined the network of a subnet, and it is ``referenced``."""
+        if (joined := self._joined.joined.get(subnet)) is None:
+            return False
+        # In a conflict, the reference may be to another network of this name.
+        subnets = [each.subnet for each in self.service.named(joined.network.name)]
+        return joined.network.name in referenced and subnets == [subnet]
 
     async def _keep_joined(self, network: NamedNetwork) -> None:
         async with self._locks.hold(network.name):

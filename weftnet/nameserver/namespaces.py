@@ -188,10 +188,11 @@ class NamespaceServers:
         for record in wanted.values():
             self._add(record.netns, record, Runtime.PODMAN)
 
-    def networks_changed(self) -> None:
-        """Recompute the list of networks (the scope) of every container."""
+    def networks_changed(self, containers: Collection[str]) -> None:
+        """Recompute the list of networks (the scope) of these containers."""
         for space in self._by_path.values():
-            self._set_scope(space)
+            if any(each.container in containers for each in space.records.values()):
+                self._set_scope(space)
 
     def bridged_addresses(self, record: Attachment) -> list[Interface]:
         """Return a container's addresses on other bridges of this host. This blocks."""

@@ -11,7 +11,7 @@ Ref: docs/protocol/dns.md#scopes.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
-from ipaddress import IPv4Interface, ip_address
+from ipaddress import IPv4Interface, IPv4Network, ip_address
 from typing import Final, Protocol
 
 import msgspec
@@ -86,10 +86,22 @@ class Scopes:
         """Return the isolated network of an interface with this address."""
         return None if self.networks is None else self.networks.network_of(address)
 
+    def containers_on(self, names: Collection[str], subnets: Collection[IPv4Network]) -> set[str]:
+        """Return the containers that are on one of these networks or subnets."""
+        return {
+            record.container
+            for record in self.records(None)
+            if self._network_name(record) in names
+            or any(self._plan.ring_subnet(each.network) in subnets for each in record.addresses)
+        }
+
+    def _network_name(self, record: Attachment) -> str:
+        return record.network if self._docker is None else self._docker.network_name(record)
+
     def endpoints(self, record: Attachment) -> list[NetworkEndpoint]:
         """Return an endpoint without names for each network of an attachment."""
         docker = self._docker
-        named = self._get(record.network if docker is None else docker.network_name(record))
+        named = self._get(self._network_name(record))
         usual = DEFAULT_NETWORK if named is None or named.isolated else named.name
         found: dict[str, list[Interface]] = {}
         for address in record.addresses:

@@ -411,7 +411,7 @@ class NameService:
     def _follow_networks(self) -> None:
         if (networks := self._scopes.networks) is None:
             return
-        known: set[tuple[object, ...]] = set()
+        known: set[tuple[str, IPv4Network, object]] = set()
 
         def endpoints_changed(change: EndpointChange) -> None:
             before = self._directory.generation
@@ -431,14 +431,19 @@ class NameService:
             # they must not be forwarded back to it.
             custom = map(self._settings.plan.networks, (e.subnet for e in networks.own() if e.slot))
             self._unscoped.networks = (*self._settings.networks, *chain.from_iterable(custom))
-            now = {(each.name, each.subnet, each.isolated, each.internal) for each in listed}
-            now_enforced = {(each.name, each.subnet) for each in networks.enforced()}
-            if {*now, *now_enforced} != known:
-                known = {*now, *now_enforced}
+            now: set[tuple[str, IPv4Network, object]] = {
+                *((each.name, each.subnet, (each.isolated, each.internal)) for each in listed),
+                *((each.name, each.subnet, None) for each in networks.enforced()),
+            }
+            if changed := now ^ known:
+                known = now
                 self._directory.set_isolated(each.name for each in listed if each.isolated)
                 self._forget_clients()
-                self.namespaces.networks_changed()
-                self.containers_changed(None)
+                names = {name for name, _, _ in changed}
+                subnets = {subnet for name, subnet, _ in (*changed, *now) if name in names}
+                if idents := self._scopes.containers_on(names, subnets):
+                    self.namespaces.networks_changed(idents)
+                    self.containers_changed(idents)
 
         networks.endpoints_changed.connect(endpoints_changed)
         networks.changed.connect(networks_changed)

@@ -87,3 +87,36 @@ async def test_changes_by_netlink_leave_what_nft_would():
         for each in (some_rules(chance, 200), replace(rules, isolation=None), rules):
             await firewall.apply(each)
             assert not await firewall.reconcile()
+
+
+def elements_of(contents: network_sets.Contents, rules: HostRules):
+    return contents.elements(rules.isolation, rules.anycast, rules.host_addresses, rules.ports)
+
+
+def test_reused_elements_equal_new_ones_when_only_the_networks_change():
+    chance, contents = random.Random(1), network_sets.Contents()
+    ports = {
+        f"vethwepl{n}": Port(f"02:00:00:00:00:0{n}", PLAN.addresses(IPv4Interface((each[9], 24))))
+        for n, each in enumerate(SUBNETS[:6])
+    }
+    for _ in range(100):
+        rules = replace(some_rules(chance, 3), ports=ports)
+        assert elements_of(contents, rules) == elements_of(network_sets.Contents(), rules)
+
+
+def test_a_new_network_computes_only_its_own_ports():
+    def rules(count: int) -> HostRules:
+        networks = [NamedNetwork(str(each), each) for each in SUBNETS[:count]]
+        ports = {
+            f"vethwepl{n}": Port("02:00:00:00:00:01", PLAN.addresses(IPv4Interface((each[9], 24))))
+            for n, each in enumerate(SUBNETS[:count])
+        }
+        own = tuple(IPv4Interface((each[1], 24)) for each in SUBNETS[:count])
+        isolation = Isolation.of(PLAN, RANGE, networks)
+        return HostRules(isolation=isolation, ports=ports, network_addresses=own)
+
+    contents = network_sets.Contents()
+    elements_of(contents, rules(200))
+    with mock.patch.object(network_sets, "_of_member", wraps=network_sets._of_member) as computed:
+        elements_of(contents, rules(201))
+    assert computed.call_count == 1

@@ -121,6 +121,7 @@ class Contents:
 
     def __init__(self) -> None:
         self._inputs: tuple[object, ...] = ()
+        self._isolation: Isolation | None = None
         self._of_networks: frozenset[Element] = frozenset()
         self._of_ports: Mapping[str, tuple[Port, frozenset[Element]]] = {}
 
@@ -137,9 +138,10 @@ class Contents:
         """Return the elements for these fields of ``HostRules``."""
         if isolation is None and not (port_security or no_masq_local):
             return frozenset()
-        inputs = (isolation, anycast, host_addresses, port_security, no_masq_local)
+        inputs = (port_security, no_masq_local, isolation, anycast, host_addresses)
         if self._inputs != inputs:
-            self._inputs, self._of_ports, self._of_networks = inputs, {}, frozenset()
+            self._of_ports = self._unaffected(isolation) if self._inputs[:2] == inputs[:2] else {}
+            self._inputs, self._isolation, self._of_networks = inputs, isolation, frozenset()
             if isolation is not None:
                 ring_addresses = (isolation.plan.ring_address(each.ip) for each in host_addresses)
                 own = singles(filter(None, ring_addresses))
@@ -162,6 +164,22 @@ class Contents:
             for name, port in ports.items()
         }
         return self._of_networks.union(*(each for _, each in self._of_ports.values()))
+
+    def _unaffected(self, new: Isolation | None) -> Mapping[str, tuple[Port, frozenset[Element]]]:
+        """Return the results of those ports whose own networks are the same in ``new``."""
+        old = self._isolation
+        if old is None or new is None or (old.plan, old.subnets6) != (new.plan, new.subnets6):
+            return {}
+        changed = {subnet for subnet, _ in old.subnets.items() ^ new.subnets.items()}
+        if not changed:
+            return self._of_ports
+        return {
+            name: known
+            for name, known in self._of_ports.items()
+            if changed.isdisjoint(
+                one.subnet_of(each) for one in (old, new) for each in known[0].addresses
+            )
+        }
 
 
 def _of_networks(isolation: Isolation, anycast: Spans, host: Spans) -> Iterator[Element]:
