@@ -10,13 +10,14 @@ Ref: docs/protocol/docker.md#the-container-of-a-request; moby, daemon/start.go, 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection
 from typing import Final
 
 import anyio
 
 from weftnet.base.errors import WeftError
-from weftnet.docker.engine import PROBE_S, Engine
+from weftnet.docker.engine import PROBE_S, Engine, Listed
 
 #: Time in which Docker's API responds, unless dockerd is still starting its containers at boot.
 _LISTED_S: Final = 1.0
@@ -43,8 +44,12 @@ async def find_asker(engine: Engine, network: str, names: Collection[str], *, is
     return await _eliminate(engine, possible, names)
 
 
-async def _eliminate(engine: Engine, possible: dict[str, str], names: Collection[str]) -> str:
-    """Inspect the ``possible`` containers, given by name with their IDs, until one is left."""
+async def _eliminate(engine: Engine, possible: dict[str, Listed], names: Collection[str]) -> str:
+    """Inspect the ``possible`` containers until one is left; return its name, or else ""."""
+    # A new container that stays locked is starting, as in each ``docker run``. It has no address to
+    # get back, so it does not wait for the inspections of many stopped containers.
+    new = {name for name, each in possible.items() if each.state == "created"}.difference(names)
+    new_until = anyio.current_time() + _PROBE_MIN_S
 
     def is_decided() -> bool:
         return len(possible) == 1 or possible.keys().isdisjoint(names)
@@ -53,16 +58,18 @@ async def _eliminate(engine: Engine, possible: dict[str, str], names: Collection
         # Containers that start together stay locked, and their requests come one after the other.
         # So the more containers are left, the less each request waits.
         wait_s = 0 if is_decided() else max(PROBE_S / (len(possible) - 1), _PROBE_MIN_S)
-        tasks.cancel_scope.deadline = anyio.current_time() + wait_s
+        limit = math.inf if new.isdisjoint(possible) else new_until
+        tasks.cancel_scope.deadline = min(anyio.current_time() + wait_s, limit)
 
     async def inspect(name: str) -> None:
-        if await engine.is_unlocked(possible[name]):
+        if await engine.is_unlocked(possible[name].id):
             del possible[name]
             restart_timer()
 
     async with anyio.create_task_group() as tasks:
         restart_timer()
-        # Begin with the former containers: if none of them asks, the others do not matter.
-        for name in () if is_decided() else sorted(possible, key=lambda each: each not in names):
+        # The former containers precede the rest: if none of them asks, the rest do not matter.
+        ordered = sorted(possible, key=lambda each: (each not in new, each not in names))
+        for name in () if is_decided() else ordered:
             tasks.start_soon(inspect, name)
     return next(iter(possible)) if len(possible) == 1 else ""

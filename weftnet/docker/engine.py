@@ -106,7 +106,7 @@ class _Networks(msgspec.Struct, rename="pascal"):
     networks: dict[str, msgspec.Raw] | None = None
 
 
-class _Listed(msgspec.Struct, rename="pascal"):
+class Listed(msgspec.Struct, rename="pascal"):
     """A container in a listing. It is much quicker to decode than a :class:`Description`."""
 
     id: str
@@ -224,8 +224,8 @@ class Engine:
                 return -ranks[0][0]
         return None
 
-    async def may_connect(self, network: str) -> dict[str, str]:
-        """Return the names and IDs of all containers that Docker may be connecting to a network.
+    async def may_connect(self, network: str) -> dict[str, Listed]:
+        """Return, by name, all containers that Docker may be connecting to a network.
 
         These containers have no endpoint there. They either run, or have the network in their
         settings, where the user may have given it by its name or by the beginning of its ID.
@@ -233,15 +233,15 @@ class Engine:
         if (info := await self.network(network)) is None:
             return {}
         found = {}
-        for each in await self._get("/containers/json?all=1", list[_Listed]) or ():
+        for each in await self._get("/containers/json?all=1", list[Listed]) or ():
             keys = (each.network_settings or _Networks()).networks or ()
             has_network = any(key == info.name or info.id.startswith(key) for key in keys)
             if has_network or each.state in ("running", "paused", "restarting"):
                 # A legacy link adds names of the form /PARENT/ALIAS.
                 name = min(each.names or [each.id], key=lambda one: one.count("/"))
-                found[name.lstrip("/")] = each.id
+                found[name.lstrip("/")] = each
         connected = {each.name for each in (info.containers or {}).values()}
-        return {name: ident for name, ident in found.items() if name not in connected}
+        return {name: each for name, each in found.items() if name not in connected}
 
     async def is_unlocked(self, ident: str) -> bool:
         """Return whether a container can be inspected soon, for which Docker needs its lock."""
