@@ -17,7 +17,7 @@ import os
 import re
 import sqlite3
 import time
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -151,7 +151,9 @@ class Podman:
 class PodmanReadiness:
     """Follows whether podman's containers can serve, and passes that to ``set_ready``."""
 
-    def __init__(self, files: HostFiles, set_ready: Callable[..., Awaitable[None]]) -> None:
+    def __init__(
+        self, files: HostFiles, set_ready: Callable[..., Coroutine[None, None, None]]
+    ) -> None:
         #: The followed containers, each with the number of reads in a row that have lacked it.
         self.followed: dict[str, int] = {}
         self._podman = Podman(files)
