@@ -17,7 +17,7 @@ from tests.runtimes.docker_driver import OURS, SERVER, address_of, until_network
 from tests.waiting import until
 from weftnet.lab.lab import Lab
 
-pytestmark = [*NEEDS_DOCKER, pytest.mark.anyio, pytest.mark.daily]
+pytestmark = [*NEEDS_DOCKER, pytest.mark.anyio]
 
 REPLICA = ("run", "-d", "--name=app-1", "--label=weftnet.replica=true")
 CHECKED = ("--health-cmd=test -e /tmp/well", "--health-interval=0.2s", "--health-retries=1")
@@ -65,6 +65,7 @@ async def restart_node(docker: Docker, lab: Lab) -> None:
     await docker.host.start_weft(peers=lab.targets(docker.host))
 
 
+@pytest.mark.daily
 async def test_a_shared_name_follows_health_stops_and_hosts(lab, pair):
     first, second = pair
     on_shop = ("--net=shop", "--network-alias=app")
@@ -98,6 +99,7 @@ async def test_a_shared_name_follows_health_stops_and_hosts(lab, pair):
     await until_resolves(pair, "app", one, two)
 
 
+@pytest.mark.daily
 async def test_the_health_of_a_container_that_weft_has_attached(pair):
     first, second = pair
     found = []
@@ -111,6 +113,7 @@ async def test_the_health_of_a_container_that_weft_has_attached(pair):
     await until_resolves(pair, "app", *found)
 
 
+@pytest.mark.daily
 async def test_a_second_database_stays_unused_until_it_is_claimed(lab, pair):
     first, second = pair
     await first(*DB)
@@ -131,6 +134,7 @@ async def test_a_second_database_stays_unused_until_it_is_claimed(lab, pair):
     await until_warning(second.host, TWICE, "on h1 is an unused copy")
 
 
+@pytest.mark.daily
 async def test_the_name_stays_with_the_substitute_when_a_host_returns(lab, pair):
     first, second = pair
     await first(*DB)
