@@ -44,6 +44,7 @@ def start(hosts: Hosts) -> None:
     first.write("/root/nginx.conf", configuration)
     for host in (first, second):
         host.write("/root/compose.yaml", application)
+        host.run("rm", "-f", "/root/compose.override.yaml")  # of the tutorial, or an earlier run
     follow(hosts, _START)
 
 
@@ -56,7 +57,7 @@ def remove(host: Machine) -> None:
     """Remove what the guide has left on a host."""
     host.shell(
         "for each in edge shop; do docker compose -p $each down --volumes --timeout 0; done\n"
-        "rm -f /root/compose.yaml /root/compose.override.yaml; docker network rm proxy"
+        "docker network rm proxy"
     )
 
 
