@@ -145,8 +145,8 @@ class Counter:
         assert self.visit() > visits
         until_named(self.db_host, "app", address_of(self.app_host, APP))
         self.recreate_app()
-        # those of the endpoints, and the host's own in the network that is not internal
-        for host, count in ((self.db_host, 1), (self.app_host, 4)):
+        # those of the endpoints, and the host's own in each of its networks
+        for host, count in ((self.db_host, 2), (self.app_host, 5)):
             until_sync(
                 lambda host=host, count=count: len(allocated(host)) == count,
                 "no leaked address",
