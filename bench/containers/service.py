@@ -143,9 +143,12 @@ def _fail_health_check(hosts: Hosts) -> float:
 def _stop(hosts: Hosts) -> float:
     """Stop the second replica; return the ms from the stop signal to its withdrawal."""
     host = hosts[1]
+    # The stopped init does not pass the signal on. So the replica serves until Docker kills it,
+    # and its end cannot be what withdraws the address.
+    host.run("docker", "kill", "--signal=STOP", _REPLICA)
     since_s = time.time()
     with _watching(hosts, _address(host)) as watches:
-        host.run("docker", "stop", _REPLICA)
+        host.run("docker", "stop", "-t", "3", _REPLICA)
     delay_ms = _delay_ms(watches, _event_s(host, "kill", since_s))
     host.run("docker", "start", _REPLICA)
     return delay_ms

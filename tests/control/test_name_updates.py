@@ -24,6 +24,7 @@ from weftnet.nameserver.channel import NameChannel
 from weftnet.nameserver.directory import Directory
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.holders import Holders
+from weftnet.nameserver.hosts import Hosts
 from weftnet.nameserver.local import EndpointNames, LocalNames
 from weftnet.nameserver.scopes import Scopes
 from weftnet.nameserver.service import NameService, NameSettings
@@ -50,10 +51,11 @@ async def test_a_full_comparison_changes_nothing(tmp_path, seed):
     with StateStore.open(f"{tmp_path}/") as state:
         async with running(state) as (networks, _):
             await networks.acquire(NetworkRequest("front", IPv4Network("10.32.0.0/28")), "attach")
-            channel = NameChannel(SimulatedMesh().add(1).mesh.peers, time.time, lambda: None)
+            mesh = SimulatedMesh().add(1).mesh
+            channel = NameChannel(mesh.peers, time.time, lambda: None)
             host = Containers(Scopes(networks, IPV4_ONLY, records_of), "weave", (), has_link)
             directory, seen = Directory([channel.table], Domain()), set()
-            holders = Holders({}, directory, bool, time.time)
+            holders = Holders({}, directory, Hosts(mesh, networks, None), time.time)
             names = LocalNames([channel], Domain(), NameStore(state), host, holders)
             networks.endpoints_changed.connect(
                 lambda change: directory.change_endpoints(1, change.gone, change.new)

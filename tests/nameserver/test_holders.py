@@ -27,7 +27,8 @@ class Host:
     def __init__(self, world, origin, *, skew_s=0):
         self.world, self.origin, self.skew_s = world, origin, skew_s
         self.stored, self.container, self.attached_s = {}, "", None
-        self.is_cut_off = self.is_old = False
+        self.is_cut_off = self.is_old = self.is_exposed = False
+        self.has_network = True
         self.announced = None
         self.start_node()
 
@@ -37,12 +38,18 @@ class Host:
 
     def start_node(self, *, learns=True):
         self.directory = Directory([NameTable(self.origin, each) for each in Family], Domain())
-        self.holders = Holders(self.stored, self.directory, self.reaches, self.clock)
+        self.holders = Holders(self.stored, self.directory, self, self.clock)
         self.holders.has_learned = learns
         self.known = {}
 
     def reaches(self, origin):
         return origin == self.origin or not (self.is_cut_off or self.world.of(origin).is_cut_off)
+
+    def is_on(self, origin, _network):
+        return self.reaches(origin) and self.world.of(origin).has_network
+
+    def is_visiting_alone(self, _network):
+        return self.is_exposed and self.is_cut_off
 
     def start(self, *, anew=False):
         if anew or not self.container:
@@ -131,10 +138,36 @@ def test_a_copy_never_gets_the_name_by_itself(world):
     assert world.resolve() == []
     copy.reboot()
     assert world.resolve() == []
+    copy.start(anew=True)  # as in an update of all hosts at once
+    assert world.resolve() == []
     real.start(anew=True)
     assert world.resolve() == [1]
     copy.start(anew=True)
     assert world.resolve() == [1]
+
+
+@pytest.mark.parametrize("state", [{"is_cut_off": True}, {"has_network": False}])
+def test_a_copy_is_replaced_by_a_holder_when_the_project_has_left_its_host(world, state):
+    real, copy, _ = world.hosts
+    real.start()
+    copy.start()
+    real.stop()
+    vars(real).update(state)
+    copy.start(anew=True)
+    assert world.resolve() == [2]
+
+
+def test_a_laptop_that_was_offline_takes_no_name(world):
+    real, laptop, _ = world.hosts
+    real.start()
+    laptop.is_exposed = laptop.is_cut_off = True
+    laptop.start_node()
+    laptop.start()
+    assert laptop.resolve() == [2]
+    laptop.is_cut_off = False
+    world.settle()
+    assert world.resolve() == [1]
+    assert laptop.announced.is_unused
 
 
 @pytest.mark.parametrize("skew_s", [0, -3600])

@@ -123,6 +123,7 @@ def test_each_replica_has_a_name_whether_or_not_it_is_ready(service, runtime):
     client, app = service.client(runtime), "app" if runtime else "app.shop"
     service.change(2, ready=False)
     assert resolve(client, f"{app}.H2.host.weave.local") == ["10.40.0.2"]
+    assert resolve(client, f"{app}.host.weave.local") == BOTH
     found = targets(ask(client, f"_9100._tcp.{app}.weave.local", "SRV"))
     label = "shop-app-1" if runtime is Runtime.PODMAN else "shop-app-1.shop"
     assert found == [f"{label}.h{n}.host.weave.local.:9100" for n in (1, 2)]
@@ -148,7 +149,13 @@ def test_other_names_do_not_exist(service, name):
 
 
 @pytest.mark.parametrize(
-    "name", ["app.shop.h1.host.weave.local", "_80._tcp.app.shop.weave.local", "host.weave.local"]
+    "name",
+    [
+        "app.shop.host.weave.local",
+        "app.shop.h1.host.weave.local",
+        "_80._tcp.app.shop.weave.local",
+        "host.weave.local",
+    ],
 )
 def test_an_internal_network_learns_nothing_of_other_networks_or_the_hosts(service, name):
     other = Membership("blog", (ip_network("10.41.0.0/24"),), isolated=True, internal=True)

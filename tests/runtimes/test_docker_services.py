@@ -124,7 +124,8 @@ async def test_a_second_database_stays_unused_until_it_is_claimed(lab, pair):
     assert "(unused copy)" in await first.host.ask_weft("ps", "--all-hosts", "db")
     await first("stop", "db")
     await restart_node(second, lab)
-    await second("restart", "db")
+    await second("rm", "--force", "db")
+    await second(*DB)
     await until_warning(second.host, TWICE, "on h2 is an unused copy", "do not resolve")
     assert await resolve(first, "db") == await resolve(second, "db") == []
     await first("start", "db")
@@ -148,6 +149,22 @@ async def test_the_name_stays_with_the_substitute_when_a_host_returns(lab, pair)
     lab.heal()
     await until_warning(second.host, TWICE, "on h1 is an unused copy")
     await until_resolves(pair, "db", substitute)
+
+
+@pytest.mark.daily
+async def test_a_laptop_that_was_offline_takes_no_name(lab, pair):
+    server, laptop = pair
+    await server(*DB)
+    await until_resolves(pair, "db", real := await address_of(server, "db", "shop"))
+    await laptop.host.ask_weft("expose", "--network=shop")
+    await laptop.host.stop_weft()
+    lab.partition(server.host, laptop.host)
+    await laptop.host.start_weft(peers=[server.host.address])
+    await laptop(*DB)
+    await until_resolves([laptop], "db", await address_of(laptop, "db", "shop"))
+    lab.heal()
+    await until_warning(server.host, TWICE, "on h2 is an unused copy")
+    await until_resolves(pair, "db", real)
 
 
 async def test_a_node_of_the_preceding_release_gets_all_replicas_and_no_copy(lab):

@@ -89,8 +89,8 @@ class _Handlers:
         async with chosen as specs:
             with caller_of(request).while_present():
                 done = await self._addresses.expose(specs, form.access)
-        # Only a new address counts, since a server may repeat the command at each boot.
-        if self._networks is not None and not before.issuperset(done or ()):
+        # A server may repeat a plain expose at each boot, before it has its containers.
+        if self._networks is not None and (form.networks or not before.issuperset(done or ())):
             await self._networks.service.fetch_records()
             await self._networks.service.become_client()
         return Response(status_code=_CLIENT_GONE) if done is None else _addresses(request, done)

@@ -7,6 +7,7 @@ own containers, by these rules:
 
 - A new container that starts while frames reach a holder cedes its names. Otherwise it becomes the
   holder, with a *term* above all terms before it. That is a failover, or a move.
+- A copy that is created again stays unused while the holder's host is up, and has the network.
 - If two holders meet, the one with the lower term cedes its names. That is a host that returns.
 - A container that has ceded its names does not get them back by itself, not even while no holder
   runs. The holder may only be restarting, and the copy may be an empty or outdated database.
@@ -17,7 +18,7 @@ Ref: docs/protocol/dns.md#holders.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final
+from typing import Final, Protocol
 
 import msgspec
 from msgspec.structs import replace
@@ -28,27 +29,49 @@ from weftnet.nameserver.directory import Directory, Located
 
 #: Number of standings above which those of containers that do not run are dropped, oldest first.
 STANDINGS_MAX: Final = 4096
+#: The term of a container that loses to any other holder.
+_LOWEST_TERM: Final = -(1 << 60)
+
+
+class Peers(Protocol):
+    """What the decisions need to know about the other hosts."""
+
+    def reaches(self, origin: int) -> bool:
+        """Return whether frames reach a peer."""
+
+    def is_on(self, origin: int, network: str) -> bool:
+        """Return whether frames reach a peer, and that peer has a network."""
+
+    def is_visiting_alone(self, network: str) -> bool:
+        """Return whether this host is exposed in a network, and reaches no peer at all.
+
+        That is an administrator's machine which is offline, and no substitute for a failed host.
+        """
 
 
 class Standing(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The decision about the last container of this host that had a name on a network."""
+    """The decision about the last container of this host that had a name on a network.
+
+    ``holder`` is the peer to which it has ``ceded`` names.
+    """
 
     container: str
     term: int = 0
     ceded: tuple[str, ...] = ()
+    holder: int = 0
 
 
 class Holders:
     """The standings of this host's containers, beginning with the ``stored`` ones.
 
-    ``reaches`` returns whether frames reach a peer, and ``clock`` the seconds since 1970.
+    ``clock`` returns the seconds since 1970.
     """
 
     def __init__(
         self,
         stored: Mapping[str, Standing],
         directory: Directory,
-        reaches: Callable[[int], bool],
+        peers: Peers,
         clock: Callable[[], float],
     ) -> None:
         #: Emitted with a holder's peer, and a new container that has ceded its names to it. An idle
@@ -60,7 +83,7 @@ class Holders:
         self.unsaved: set[str] = set()
         self._standings = dict(sorted(stored.items(), key=lambda each: each[1].term))
         self._directory = directory
-        self._reaches = reaches
+        self._peers = peers
         self._clock = clock
         self._started_s = clock()
 
@@ -83,8 +106,8 @@ class Holders:
             known = self._first_standing(endpoint, known, None if is_new else attached_s)
         ours = replace(endpoint, term=known.term, unique=True)
         rank = ours.rank(self._directory.ourself)
-        for origin, rival in () if known.ceded else self._rivals(endpoint):
-            if rival.rank(origin) > rank:
+        for rival in () if known.ceded else self._rivals(endpoint):
+            if rival.endpoint.rank(rival.origin) > rank:
                 known = _ceding(endpoint, rival)
         self._put(_key(endpoint), known)
         return _without(replace(ours, term=known.term), known.ceded)
@@ -111,15 +134,28 @@ class Holders:
             # It ran under a release without holders. Of two such copies, the older one is more
             # likely the original, so it gets the higher term.
             return Standing(endpoint.container, -int(running_since_s * 1000))
-        for origin, rival in reversed(self._rivals(endpoint)):
-            if self._reaches(origin):
-                self.ceded.emit(origin, endpoint.container)
-                return _ceding(endpoint, rival)
+        if (ceding := self._next_to_holder(endpoint, former)) is not None:
+            self.ceded.emit(ceding.holder, endpoint.container)
+            return ceding
+        if self._peers.is_visiting_alone(endpoint.network):
+            return Standing(endpoint.container, _LOWEST_TERM)
         # A holder that is created again keeps its term. So it cannot take the names back if its
         # host returns from a failure, and starts the container before it reaches the other hosts.
         keeps = former is not None and not former.ceded
         term = former.term if former and keeps else self._next_term(endpoint)
         return Standing(endpoint.container, term)
+
+    def _next_to_holder(
+        self, endpoint: NetworkEndpoint, former: Standing | None
+    ) -> Standing | None:
+        """Return the standing of a new container if another host holds its names; else None."""
+        for rival in reversed(self._rivals(endpoint)):
+            if self._peers.reaches(rival.origin):
+                return _ceding(endpoint, rival)
+        # An update on all hosts creates holder and copy again at the same time.
+        if former and former.ceded and self._peers.is_on(former.holder, endpoint.network):
+            return replace(former, container=endpoint.container)
+        return None
 
     def _next_term(self, endpoint: NetworkEndpoint) -> int:
         seen = (rival.term or 0 for _, rival in self._rivals(endpoint))
@@ -155,9 +191,9 @@ def _key(endpoint: NetworkEndpoint) -> str:
     return f"{endpoint.label} {endpoint.network}"
 
 
-def _ceding(endpoint: NetworkEndpoint, rival: NetworkEndpoint) -> Standing:
-    common = (name for name in endpoint.names if name in rival.names)
-    return Standing(endpoint.container, ceded=tuple(common))
+def _ceding(endpoint: NetworkEndpoint, rival: Located) -> Standing:
+    common = (name for name in endpoint.names if name in rival.endpoint.names)
+    return Standing(endpoint.container, ceded=tuple(common), holder=rival.origin)
 
 
 def _without(endpoint: NetworkEndpoint, names: tuple[str, ...]) -> NetworkEndpoint:

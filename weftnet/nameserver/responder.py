@@ -278,7 +278,8 @@ class Responder:
     def _on_hosts(self, name: str) -> list[Name]:
         if name.rpartition(".")[2] != hosts.ZONE:
             return []
-        return list(hosts.lookup(name, self._directory.hosts(), self._containers))
+        found = list(hosts.lookup(name, self._directory.hosts(), self._containers))
+        return found or self._directory.held(self._containers(name.rpartition(".")[0]))
 
     def _targets(self, entries: Iterable[Name]) -> list[str]:
         """Return a full name for the container or host of each entry, which no other host has."""

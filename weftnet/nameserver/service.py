@@ -53,7 +53,7 @@ from weftnet.nameserver.directory import Directory, Scope
 from weftnet.nameserver.domain import Domain
 from weftnet.nameserver.forwarder import PORT, DnsForwarder
 from weftnet.nameserver.holders import Holders
-from weftnet.nameserver.hosts import NamedHost, hosts_of
+from weftnet.nameserver.hosts import Hosts
 from weftnet.nameserver.listeners import Listeners
 from weftnet.nameserver.local import EndpointNames, Host, Idents, LocalNames
 from weftnet.nameserver.namespaces import NamespaceServers
@@ -131,7 +131,7 @@ class NameService:
         self._has_successor = has_successor
         self._settings = settings
         self._mesh = mesh
-        self._has_path = has_path
+        self._hosts = Hosts(mesh, scopes.networks, has_path)
         self._updates = Trigger()
         self._reconciler = Reconciler(
             "serve DNS on this host's addresses",
@@ -151,8 +151,8 @@ class NameService:
         self._channels = (NameChannel(*shell, has_path=has_path), self._ipv6)
         self._tables = [each.table for each in self._channels]
         self._gossip = {each: mesh.channel(each.wire.channel, each) for each in self._channels}
-        self._directory = Directory(self._tables, settings.domain, self._hosts)
-        self._holders = Holders(store.standings.load(), self._directory, self._reaches, time.time)
+        self._directory = Directory(self._tables, settings.domain, self._hosts.named)
+        self._holders = Holders(store.standings.load(), self._directory, self._hosts, time.time)
         self.local = LocalNames(self._channels, settings.domain, store, host, self._holders)
         self._resolvers = HostResolvers(partial(files.path, settings.options.resolv_conf))
         self._clients = Clients(
@@ -272,7 +272,7 @@ class NameService:
 
         async def probe(origin: int, ident: str) -> None:
             with anyio.move_on_after(_PROBE_S), suppress(WeftError):
-                while self._reaches(origin):
+                while self._hosts.reaches(origin):
                     if await replies(PeerName.from_int(origin)):
                         return
                 await self.local.claim(ident)
@@ -304,7 +304,7 @@ class NameService:
     def paths_changed(self) -> None:
         """Find the routers that frames do not reach, whether or not they have left the mesh."""
         origins = {int(peer.name) for peer in self._mesh.peers}.union(self._tables[0].origins())
-        self._directory.set_unreachable(frozenset(filterfalse(self._reaches, origins)))
+        self._directory.set_unreachable(frozenset(filterfalse(self._hosts.reaches, origins)))
 
     def directory_changed(self) -> None:
         """Update which peers run Weave Net, and so lack the IPv6 names."""
@@ -387,16 +387,6 @@ class NameService:
             self._listeners.drop_queries()
         else:
             self._listeners.close()
-
-    def _hosts(self) -> Iterator[NamedHost]:
-        networks = self._scopes.networks
-        return hosts_of(self._mesh, () if networks is None else networks.clients())
-
-    def _reaches(self, origin: int) -> bool:
-        peer = PeerName.from_int(origin)
-        if peer == self._mesh.options.name or self._mesh.routes.frame_hop(peer) is not None:
-            return True
-        return self._has_path is not None and self._has_path(peer)
 
     def _is_settled(self) -> bool:
         return all(channel.is_settled for channel in self._channels)

@@ -85,11 +85,11 @@ def _unused_copy(copies: Mapping[PeerName, NetworkEndpoint], mesh: Mesh) -> Node
     copy = next(iter(copies.values()))
     names = f'its names on the network "{copy.network}"'
     if holder is None:
-        text = f"{names} do not resolve, because the original does not run"
-        first = "start the original"
+        text = f"{names} do not resolve, because the container that has them does not run"
+        first = "start that container"
     else:
         text = f"{names} lead to the container on {nicks[holder]}"
-        first = "remove the copy, and give its Compose service 'scale: 0' on that host"
+        first = "if you do not need the copy's data, remove it, and set 'scale: 0' for it there"
     return NodeWarning(
         WarningCode.CONTAINER_NAME_TWICE,
         f'the container "{copy.label}" on {unused} is an unused copy: {text}',

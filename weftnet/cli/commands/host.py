@@ -127,6 +127,8 @@ def hide(
 
     form = _form("hide", addresses or [], networks or [])
     response = client.call(http_addr, "DELETE", "/expose", form)
+    if networks and not response.strip():
+        notify(f"nothing was hidden: this host is not exposed in {', '.join(networks)}")
     for cidr in response.split():
         remove_host_names(http_addr, cidr.partition("/")[0])
     _print(response, as_json=as_json)

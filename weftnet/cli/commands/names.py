@@ -351,8 +351,8 @@ def _attached(command: str, http_addr: str, container: str) -> dict[str, Any]:
         )
     if not found:
         raise ConfigError(
-            f'{command}: container "{container}" is not attached on this host; start it, or run '
-            f'"weft attach {container}"'
+            f'{command}: container "{container}" is not attached on this host; '
+            "'weft ps' lists the running containers that are, and 'weft attach' attaches others"
         )
     addresses = [address for row in found for address in row["Addresses"]]
     return {"Container": found[0]["Container"], "Addresses": addresses}
