@@ -23,6 +23,8 @@ REPLICA = ("run", "-d", "--name=app-1", "--label=weftnet.replica=true")
 CHECKED = ("--health-cmd=test -e /tmp/well", "--health-interval=0.2s", "--health-retries=1")
 DB = ("run", "-d", "--net=shop", "--name=db", *SERVER)
 TWICE = "container-name-twice"
+#: After this time without frames, a link is probed only every 30 s.
+IDLE_S = 15
 
 
 async def prepare(*dockers: Docker) -> None:
@@ -140,7 +142,7 @@ async def test_the_name_stays_with_the_substitute_when_a_host_returns(lab, pair)
     first, second = pair
     await first(*DB)
     await until_resolves(pair, "db", await address_of(first, "db", "shop"))
-    await anyio.sleep(15)  # A link that has become idle is probed only every 30 s.
+    await anyio.sleep(IDLE_S)
     lab.partition(first.host, second.host)
     await second(*DB)
     await until_resolves([second], "db", substitute := await address_of(second, "db", "shop"))
@@ -152,16 +154,21 @@ async def test_the_name_stays_with_the_substitute_when_a_host_returns(lab, pair)
 
 
 @pytest.mark.daily
-async def test_a_laptop_that_was_offline_takes_no_name(lab, pair):
+@pytest.mark.parametrize("has_noticed", [True, False])
+async def test_a_laptop_that_was_offline_takes_no_name(lab, pair, has_noticed):
     server, laptop = pair
     await server(*DB)
     await until_resolves(pair, "db", real := await address_of(server, "db", "shop"))
     await laptop.host.ask_weft("expose", "--network=shop")
-    await laptop.host.stop_weft()
+    await anyio.sleep(0 if has_noticed else IDLE_S)
     lab.partition(server.host, laptop.host)
-    await laptop.host.start_weft(peers=[server.host.address])
+    if has_noticed:
+        await restart_node(laptop, lab)
     await laptop(*DB)
-    await until_resolves([laptop], "db", await address_of(laptop, "db", "shop"))
+    if has_noticed:
+        await until_resolves([laptop], "db", await address_of(laptop, "db", "shop"))
+    else:
+        await until_warning(laptop.host, TWICE, "on h2 is an unused copy", "do not resolve")
     lab.heal()
     await until_warning(server.host, TWICE, "on h2 is an unused copy")
     await until_resolves(pair, "db", real)

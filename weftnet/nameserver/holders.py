@@ -74,9 +74,9 @@ class Holders:
         peers: Peers,
         clock: Callable[[], float],
     ) -> None:
-        #: Emitted with a holder's peer, and a new container that has ceded its names to it. An idle
+        #: Emitted with a holder's peer, and a new endpoint that has ceded its names to it. An idle
         #: link does not show that the peer has died, so the receiver has to probe the peer.
-        self.ceded = Signal[[int, str]]()
+        self.ceded = Signal[[int, NetworkEndpoint]]()
         #: False until the endpoints of the other hosts have arrived.
         self.has_learned = False
         #: The keys of the standings that have changed, and are not stored yet.
@@ -135,7 +135,7 @@ class Holders:
             # likely the original, so it gets the higher term.
             return Standing(endpoint.container, -int(running_since_s * 1000))
         if (ceding := self._next_to_holder(endpoint, former)) is not None:
-            self.ceded.emit(ceding.holder, endpoint.container)
+            self.ceded.emit(ceding.holder, endpoint)
             return ceding
         if self._peers.is_visiting_alone(endpoint.network):
             return Standing(endpoint.container, _LOWEST_TERM)

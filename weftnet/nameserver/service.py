@@ -39,6 +39,7 @@ from weftnet.base.text import list_some
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
 from weftnet.containers.records import Attachment, is_of_docker_driver
+from weftnet.contract.networks import NetworkEndpoint
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.files import HostFiles
 from weftnet.linux import network_addresses, open_files
@@ -270,12 +271,13 @@ class NameService:
         ``replies`` pings a peer once. The pings make the router notice a link that is silent.
         """
 
-        async def probe(origin: int, ident: str) -> None:
+        async def probe(origin: int, copy: NetworkEndpoint) -> None:
             with anyio.move_on_after(_PROBE_S), suppress(WeftError):
                 while self._hosts.reaches(origin):
                     if await replies(PeerName.from_int(origin)):
                         return
-                await self.local.claim(ident)
+                if not self._hosts.is_visiting_alone(copy.network):
+                    await self.local.claim(copy.container)
 
         self._holders.ceded.connect(lambda *ceded: self._tasks.start_soon(probe, *ceded))
 
