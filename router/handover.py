@@ -358,7 +358,8 @@ async def wait_for_successor(
     """Return the first router that asks to replace this one, and stays while ``prepare`` runs."""
     path = _path(settings)
     try:
-        listener = await anyio.create_unix_listener(path, mode=0o600)
+        with anyio.CancelScope(shield=True):  # A stop during this call would leave the file behind.
+            listener = await anyio.create_unix_listener(path, mode=0o600)
     except OSError as err:
         # A `weft router` in a sandbox of its own may lack permission to write there. No successor
         # asks such a router to hand over, so this is not an error.
