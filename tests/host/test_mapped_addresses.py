@@ -106,6 +106,9 @@ async def test_ipv6_only() -> None:
         assert await host.addresses.expose(DEFAULT) == [IPv6Interface(MAPPED)]
         assert on_bridge() == {MAPPED}
         assert "10.32" not in ruleset()
+        # Without containers, only a host that does not masquerade is taken for a gateway.
+        assert not [each for each in host.view().warnings if "forward" in each.code]
+        await host.addresses.expose(DEFAULT, Access.ROUTED)
         settings = [each.subject for each in host.view().warnings if "forward" in each.code]
         assert settings == ["net.ipv6.conf.all.forwarding"]
     sh(f"ip link del weave; {BRIDGE}")
