@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from ipaddress import ip_address
-from typing import Any, Self
+from typing import Any, Final, Self
 
 import msgspec
 from msgspec.structs import replace
@@ -26,8 +26,10 @@ from weftnet.containers.interfaces import DesiredInterface
 from weftnet.containers.records import Attachment
 from weftnet.host.firewall.ports import Published
 
+PROTOCOLS: Final = ("tcp", "udp", "sctp")
 
-class PortMapping(msgspec.Struct, frozen=True):
+
+class PortMapping(msgspec.Struct, frozen=True, omit_defaults=True):
     """Ports that a runtime wants published. The fields are named as in netavark's input.
 
     An empty ``host_ip`` means any address of the host.

@@ -53,12 +53,14 @@ _SIGNATURE: Final = b"/run/weave/cni.sock"
 _SOCKET: Final = Path("/run/weave/cni.sock")
 _PENDING: Final = Path("/var/lib/weave/pending-del")
 #: Reference plugins that a runtime of Kubernetes needs as well.
-OTHERS: Final = ("portmap", "loopback", "bandwidth")
+OTHERS: Final = ("loopback", "bandwidth")
 #: The suffix that tools/plugins.sh adds to the version of the reference plugins that it builds.
 _OTHERS_SIGNATURE: Final = b"+weftnet"
 #: The directory of the reference plugins in our image.
 OTHERS_SOURCE: Final = Path("/usr/lib/cni")
 MARKER: Final = "weaveManaged"
+#: The entry that follows ``weave-net`` in the lists of Weave Net and of release 0.6.0.
+PORTMAP: Final = {"type": "portmap", "capabilities": {"portMappings": True}, "snat": True}
 #: The key in our plugin's entry that lists the extra plugins that we added at the user's request.
 #: It distinguishes them from plugins that other programs added to the list.
 _EXTRA: Final = "weaveExtraPlugins"
@@ -213,22 +215,14 @@ def _plugins_in(directory: Path) -> Iterator[Path]:
 # Configuration ----------------------------------------------------------------------------------
 
 
-def portmap_versions(directory: Path, path: str = "") -> list[str] | None:
-    """Return the versions that the portmap plugin supports, None if it is missing or fails.
-
-    ``path`` lists further directories to search, in the form of CNI_PATH.
-
-    Raises:
-        ConfigError: the host can start no process now.
-    """
-    return _versions("portmap", directory, path)
-
-
 def extra_versions(options: ConflistOptions, directory: Path, path: str = "") -> list[str]:
     """Return the CNI versions that all extra plugins support; ``path`` is in CNI_PATH's form.
 
     A runtime calls every plugin of a list with one version. A plugin that does not respond here
     may still run on the host, and is assumed to support the versions up to 1.0.0.
+
+    Raises:
+        ConfigError: the host can start no process now.
     """
     common = list(_OFFERED)
     for plugin in options.extra:
@@ -281,21 +275,16 @@ def parse_plugins(text: str, option: str) -> tuple[Mapping[str, Any], ...]:
     return tuple(found)
 
 
-def conflist(
-    options: ConflistOptions, portmap: Sequence[str] | None, extra: Sequence[str] = _OFFERED
-) -> dict[str, Any]:
-    """Return the list of plugins.
-
-    ``portmap`` holds the CNI versions that the portmap plugin supports, or is None if that plugin
-    is missing. ``extra`` holds the versions that :func:`extra_versions` returned.
-    """
-    versions = list(portmap or _OFFERED)
-    versions = [one for one in versions if one in extra] or versions
+def conflist(options: ConflistOptions, extra: Sequence[str] = _OFFERED) -> dict[str, Any]:
+    """Return the list of plugins; ``extra`` is the result of :func:`extra_versions`."""
+    versions = list(extra or _OFFERED)
     newest = [one for one in versions if at_least(_COMMON, one)]
     ours: dict[str, Any] = {"type": "weave-net", "hairpinMode": options.hairpin, MARKER: True}
     # The runtime then passes the pod's annotations, so that a pod's fixed address is known even
     # while the Kubernetes API is unreachable.
     ours["capabilities"] = {"io.kubernetes.cri.pod-annotations": True}
+    if all(one["type"] != "portmap" for one in options.extra):
+        ours["capabilities"]["portMappings"] = True
     if options.bridge not in ("", DEFAULT_BRIDGE):
         ours["bridge"] = options.bridge
     if options.router_socket not in (None, _SOCKET):
@@ -304,15 +293,11 @@ def conflist(
         ours["pendingDir"] = str(options.pending)
     if options.extra:
         ours[_EXTRA] = [one["type"] for one in options.extra]
-    plugins = [ours]
-    if portmap:
-        plugins.append({"type": "portmap", "capabilities": {"portMappings": True}, "snat": True})
-    plugins += [dict(one) for one in options.extra]
     return {
         "cniVersion": newest[-1] if newest else versions[0],
         "cniVersions": versions,
         "name": "weave",
-        "plugins": plugins,
+        "plugins": [ours, *map(dict, options.extra)],
     }
 
 
@@ -355,8 +340,9 @@ def _merge(found: Mapping[str, Any], shape: Mapping[str, Any]) -> dict[str, Any]
     plugins, wanted = list(shape["plugins"]), [one["type"] for one in shape["plugins"]]
     extra = next((one.get(_EXTRA) for one in found["plugins"] if one.get(MARKER)), None)
     # A stored list may lack the key _EXTRA, and yet have the same extra plugins from us.
-    ours = ["weave-net", "portmap"]
-    ours += extra if isinstance(extra, list) else plugins[0].get(_EXTRA, [])
+    ours = ["weave-net", *(extra if isinstance(extra, list) else plugins[0].get(_EXTRA, []))]
+    if "portmap" not in ours:  # it would publish the ports a second time
+        ours.append("portmap")
     merged, insert_at = [], 0
     for one in found["plugins"]:
         if (kind := one.get("type")) not in ours:
@@ -391,8 +377,7 @@ def is_managed(content: bytes) -> bool:
             set(shape) == {"cniVersion", "name", "plugins"}
             and (shape["cniVersion"], shape["name"]) == ("0.3.0", "weave")
             and plain == {"name": "weave", "type": "weave-net"}
-            and others
-            == [{"type": "portmap", "capabilities": {"portMappings": True}, "snat": True}]
+            and others == [PORTMAP]
         )
     except ValueError, KeyError, TypeError, AttributeError:
         return False
@@ -437,7 +422,7 @@ def uninstall_others(plugins: Path, configs: Path, into: Installed) -> None:
     """
     if any(path.suffix in (".conf", ".conflist", ".json") for path in configs.glob("*")):
         return
-    for name in OTHERS:
+    for name in (*OTHERS, "portmap"):  # the image of release 0.6.0 had portmap
         if _is_our_copy(plugins / name):
             _remove(plugins / name, into)
 

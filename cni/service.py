@@ -42,6 +42,7 @@ from weftnet.cni.call_order import CallOrder, CallTimer
 from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.dispatch import Admission, Dispatcher, Precondition
 from weftnet.cni.gateway import Bridges, Gateways
+from weftnet.cni.host_ports import inherit_ports
 from weftnet.cni.hostlocal.plugin import HostLocal, StandaloneHostLocal
 from weftnet.cni.ipams import Ipams
 from weftnet.cni.netavark.messages import DRIVER
@@ -160,6 +161,7 @@ class CniService:
         named: NamedNetworks | None = None,
     ) -> None:
         self._named = named
+        self._inherit_ports = partial(inherit_ports, attachments)
         for_cni, for_podman = (None, None) if named is None else (named.cni, named.podman)
         files, locks = attachments.host.files, KeyedLocks()
         pods = sandboxes(partial(query_sandboxes, files.path))
@@ -232,6 +234,7 @@ class CniService:
                 await drained.wait()
             if self._named is not None:
                 await tasks.start(self._named.run)
+            tasks.start_soon(keep_running, "inherit ports", self._inherit_ports)
             server = self._server
             tasks.start_soon(keep_running, "serve CNI calls", lambda: server.serve(self._listen()))
             task_status.started()

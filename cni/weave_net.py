@@ -26,6 +26,7 @@ from weftnet.base.errors import CniError, NetlinkError, WeftError
 from weftnet.base.ip import Interface, Network
 from weftnet.base.log import kv
 from weftnet.base.threads import run_in_thread
+from weftnet.cni import fields
 from weftnet.cni.cni_networks import CniNetworks
 from weftnet.cni.cni_record import CniRecord, compose, expected_state
 from weftnet.cni.codes import CniCode, invalid, unsupported
@@ -42,8 +43,8 @@ from weftnet.cni.config import (
     subnet_of,
     valid_attachments,
 )
-from weftnet.cni.fields import requested_names
 from weftnet.cni.gateway import Bridges, Gateways, RoutePlan
+from weftnet.cni.host_ports import with_ports
 from weftnet.cni.hostlocal.config import directory_of
 from weftnet.cni.ipams import HOST_LOCAL_TYPES, NEEDS_INTERFACE, AddressClaims, Ipams, no_allocation
 from weftnet.cni.network_lists import may_add_qdisc
@@ -59,6 +60,7 @@ from weftnet.host.address_spec import AddressSpec, FixedAddress, FromSubnet
 from weftnet.linux import link_requests as req
 from weftnet.linux.links import find_link
 from weftnet.linux.netns import Netns
+from weftnet.linux.routes import is_local
 from weftnet.linux.rtnetlink import RouteSocket
 
 #: The fraction of an ADD's timeout for which it waits for the bridge while the node is not ready.
@@ -313,7 +315,7 @@ class WeaveNet:
     ) -> Attachment:
         args = call.environment.args
         cni_record = replace(
-            cni_record or CniRecord(),
+            cni_record or await self._requested_ports(call, config, plan),
             ipam_type=call.base.ipam_type,
             sandbox=call.environment.netns,
             gateway=str(plan.gateways.get(4) or ""),
@@ -321,7 +323,7 @@ class WeaveNet:
             gateways=gateways or {},
             dns=dict(config.dns or dns or self._usual_dns(config, self._subnet_in(addresses))),
             pod={key: args[key] for key in _POD_KEYS if key in args},
-            names=requested_names(call.base.raw, args),
+            names=fields.requested_names(call.base.raw, args),
             directory=str(directory_of(call.base))
             if call.base.ipam_type in HOST_LOCAL_TYPES
             else "",
@@ -329,7 +331,7 @@ class WeaveNet:
         may_get_qdisc = self._networks is not None and await run_in_thread(
             may_add_qdisc, self._networks, call.base.name
         )
-        return await self._attachments.attach(
+        record = await self._attachments.attach(
             AttachRequest(
                 container=call.container_id,
                 netns=netns,
@@ -350,6 +352,31 @@ class WeaveNet:
                 may_get_qdisc=may_get_qdisc,
             )
         )
+        if cni_record.ports or cni_record.ports6:
+            await self._publish(record)
+        return record
+
+    async def _requested_ports(
+        self, call: Call, config: WeaveNetConfig, plan: RoutePlan
+    ) -> CniRecord:
+        """Return a record with the call's host ports, and whether their replies pass this host."""
+        found = with_ports(CniRecord(), fields.table(call.base.raw, "runtimeConfig"))
+        hops = [str(one.gateway) for one in plan.routes if not one.destination.prefixlen]
+        if hops and (found.ports or found.ports6) and config.bridge == self._own_bridge:
+            return replace(found, routed_here=await run_in_thread(all, map(is_local, hops)))
+        return found
+
+    async def _publish(self, record: Attachment) -> None:
+        """Apply the rules for the published ports. If that fails, detach the container.
+
+        netavark sends no teardown after a failed setup.
+        """
+        try:
+            await self._gateways.publish()
+        except BaseException:
+            with anyio.CancelScope(shield=True):
+                await self._attachments.detach(*record.key, everything=True)
+            raise
 
     def _usual_mtu(self, config: WeaveNetConfig) -> int:
         """Return the MTU for a configuration that names none; 0 on bridges that are not ours."""

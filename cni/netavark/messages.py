@@ -29,7 +29,7 @@ from weftnet.base.custom_subnets import may_be_custom
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import IPV6_MTU_MIN, Family
 from weftnet.cni import fields
-from weftnet.cni.cni_record import PortMapping
+from weftnet.cni.cni_record import PROTOCOLS, PortMapping
 from weftnet.cni.codes import invalid
 from weftnet.cni.config import timeout_of
 from weftnet.cni.result import Result, Route
@@ -46,7 +46,6 @@ _ISOLATE: Final = _BOOLEANS | {"strict": True}
 #: This option asks for a separate bridge. It is ignored, since all our networks share one bridge.
 _BRIDGE_NAME: Final = "com.docker.network.bridge.name"
 _COMPOSE_LABEL: Final = "com.docker.compose.network"
-_PROTOCOLS: Final = ("tcp", "udp", "sctp")
 _PORTS: Final = range(1, 1 << 16)
 _MTUS: Final = range(68, 1 << 16)
 _NO_IPV6: Final = "this node gives containers no IPv6"
@@ -463,8 +462,8 @@ def _ports(given: PortMapping) -> list[PortMapping]:
         if first not in _PORTS or first + count - 1 not in _PORTS:
             raise invalid("--publish: ports are from 1 to 65535")
     protocols = given.protocol.split(",")
-    if not set(protocols) <= set(_PROTOCOLS):
-        raise invalid(f"--publish: the protocol is not one of {', '.join(_PROTOCOLS)}")
+    if not set(protocols) <= set(PROTOCOLS):
+        raise invalid(f"--publish: the protocol is not one of {', '.join(PROTOCOLS)}")
     host_ip = fields.address(given.host_ip or "0.0.0.0", "", "--publish")
     text = "" if host_ip.is_unspecified else str(host_ip)
     return [replace(given, protocol=one, host_ip=text, range=count) for one in protocols]

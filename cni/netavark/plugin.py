@@ -1,8 +1,7 @@
 """This module serves netavark, podman's network tool, by translating its calls into CNI calls.
 
 The ADD is that of ``weave-net``, extended by the work that netavark does for its own drivers but
-leaves to a plugin: choosing routes, enabling IP forwarding and publishing ports. The ports are
-stored in the attachment's record, and are removed with the attachment.
+leaves to a plugin: choosing routes and enabling IP forwarding.
 
 Ref: docs/protocol/cni.md#netavark, #published-ports.
 """
@@ -14,7 +13,6 @@ from ipaddress import IPv4Interface, IPv4Network, IPv6Interface, ip_address
 from pathlib import Path
 from typing import Any, Final
 
-import anyio
 import msgspec
 
 from weftnet.base import ip
@@ -243,12 +241,7 @@ class PodmanNet(WeaveNet):
             routed_here=network.default_route and is_here,
             unique=not (network.replicas or is_replica(labels)),
         )
-        record = await self._attach(
-            call, config, netns, plan, addresses=specs, cni_record=cni_record
-        )
-        if setup.ports or setup.ports6:
-            await self._publish(record)
-        return record
+        return await self._attach(call, config, netns, plan, addresses=specs, cni_record=cni_record)
 
     async def _plan_isolated(
         self, call: Call, config: WeaveNetConfig, netns: Netns, setup: Setup, named: NamedNetwork
@@ -302,18 +295,6 @@ class PodmanNet(WeaveNet):
         if not network.internal and 4 in gateways:
             sysctl.ensure(sysctl.NET / "ipv4" / "ip_forward", "1")
         return RoutePlan(gateways, tuple(routes)), is_here
-
-    async def _publish(self, record: Attachment) -> None:
-        """Apply the rules for the published ports. If that fails, detach the container.
-
-        netavark sends no teardown after a failed setup.
-        """
-        try:
-            await self._gateways.publish()
-        except BaseException:
-            with anyio.CancelScope(shield=True):
-                await self._attachments.detach(*record.key, everything=True)
-            raise
 
     def _usual_dns(
         self, config: WeaveNetConfig, subnet: IPv4Network | None = None

@@ -24,7 +24,7 @@ static size_t skip_string(const uint8_t *text, size_t len, size_t at)
 }
 
 /* Return the index of the last value at `key` of the outermost object; len if there is none. */
-static size_t find_member(const uint8_t *text, size_t len, const char *key)
+size_t find_member(const uint8_t *text, size_t len, const char *key)
 {
     const size_t key_len = strlen(key);
     size_t depth = 0, at = 0, found = len;

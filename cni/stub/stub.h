@@ -56,6 +56,7 @@ struct call {
 };
 
 /* json.c */
+size_t find_member(const uint8_t *text, size_t len, const char *key);
 const uint8_t *find_object(const uint8_t *text, size_t *len, const char *key);
 int find_value(const uint8_t *text, size_t len, const char *key, char *out, size_t out_len);
 size_t append_string(char *out, size_t out_len, size_t at, const char *text);
@@ -73,6 +74,9 @@ void set_timeout(struct call *call, double timeout_s);
 /* pending.c */
 int is_name(const char *text, size_t max, int ifname);
 int store_pending(const struct call *call, const char *id, const char *ifname);
+
+/* portmap.c */
+void release_portmap(const struct call *call);
 
 /* control.c */
 int forward(const struct call *call);

@@ -7,9 +7,9 @@
  * statically and uses only libc and no heap, because it may be our only file on the host, and because every pod's
  * start waits for it.
  *
- * The stub does two things without control. It handles VERSION itself. If control does not respond to a DEL, the stub
- * writes the DEL to disk, one file per container and interface, and reports success. Control runs the DELs in that
- * directory at its start and whenever a file appears.
+ * The stub does three things without control. It handles VERSION itself. It passes a DEL with host ports on to portmap
+ * (portmap.c). If control does not respond to a DEL, the stub writes the DEL to disk, one file per container and
+ * interface, and reports success. Control runs the DELs in that directory at its start and whenever a file appears.
  *
  * The first diagram shows the request, whose first byte carries the descriptors of the namespace and its directory. The
  * second shows the response. A leading digit is a field's size in bytes. "length after" is the number of bytes that
@@ -147,5 +147,7 @@ int main(int argc, char **argv)
     if (failed != 0)
         return failed;
     scan_config(&call, request + call.config_at, call.len - call.config_at);
+    if (strcmp(call.command, "DEL") == 0)
+        release_portmap(&call);
     return strcmp(call.command, "VERSION") == 0 ? print_version(&call) : forward(&call);
 }

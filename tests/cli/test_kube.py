@@ -103,13 +103,13 @@ def test_init_prepares_a_host(tmp_path: Path) -> None:
     networkd = host / "etc" / "systemd" / "network"
     networkd.mkdir(parents=True)
     lacking.mkdir()
-    (lacking / "portmap").write_text("from the image")
+    (lacking / "bandwidth").write_text("from the image")
     words = ["kube-init", "--plugin-dir", str(plugins), "--plugins-from", str(lacking)]
     words += ["--host-root", str(host)]
     done = weft(*words, apart=True)
     assert done.returncode == 0, done.stderr
     assert "plugin loopback is missing" in done.stderr
-    assert {*NAMES, "portmap"} <= {path.name for path in plugins.iterdir()}
+    assert {*NAMES, "bandwidth"} <= {path.name for path in plugins.iterdir()}
     for name in ("70-weft.link", "70-weft.network"):
         assert (networkd / name).read_bytes() == (DROP_INS / name).read_bytes()
     assert not (host / "etc" / "NetworkManager").exists()

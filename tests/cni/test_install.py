@@ -19,6 +19,7 @@ from weftnet.cni.install import (
     CONFLIST,
     NAMES,
     OTHERS,
+    PORTMAP,
     ConflistOptions,
     Installed,
     conflist,
@@ -27,7 +28,6 @@ from weftnet.cni.install import (
     install_plugins,
     is_managed,
     plugin_directory,
-    portmap_versions,
     remove_records,
     uninstall,
     uninstall_others,
@@ -106,7 +106,7 @@ def test_a_directory_that_every_user_can_write_to_is_refused(tmp_path: Path) -> 
     with pytest.raises(ConfigError, match="chmod o-w"):
         install_plugins(tmp_path, "1.0", Installed())
     with pytest.raises(ConfigError, match="chmod o-w"):
-        write_conflist(tmp_path, conflist(ConflistOptions(), None), Installed())
+        write_conflist(tmp_path, conflist(ConflistOptions()), Installed())
     assert list(tmp_path.iterdir()) == []
 
 
@@ -126,7 +126,7 @@ def test_directories_of_installers_are_used(
     tmp_path.chmod(mode)
     plugins, networks = Installed(), Installed()
     install_plugins(tmp_path, "1.0", plugins)
-    write_conflist(tmp_path, conflist(ConflistOptions(), None), networks)
+    write_conflist(tmp_path, conflist(ConflistOptions()), networks)
     assert (tmp_path / "weave-net").is_file()
     assert (tmp_path / CONFLIST).is_file()
     assert plugins.warnings == networks.warnings
@@ -138,7 +138,7 @@ def test_a_directory_may_be_a_link(tmp_path: Path) -> None:
     (tmp_path / "real").mkdir()
     (tmp_path / "link").symlink_to("real")
     install_plugins(tmp_path / "link", "1.0", Installed())
-    write_conflist(tmp_path / "link", conflist(ConflistOptions(), None), Installed())
+    write_conflist(tmp_path / "link", conflist(ConflistOptions()), Installed())
     assert {*NAMES, CONFLIST} < {path.name for path in (tmp_path / "real").iterdir()}
 
 
@@ -156,9 +156,9 @@ def test_executable_is_not_written_through_a_link(tmp_path: Path) -> None:
 def test_links_to_the_hosts_reference_plugins_stay(tmp_path: Path, plugins: Path) -> None:
     for name in OTHERS:
         (tmp_path / name).write_text("of the image")
-    (plugins / "portmap").symlink_to(tmp_path / "only on the host")
+    (plugins / "bandwidth").symlink_to(tmp_path / "only on the host")
     install_others(plugins, tmp_path, Installed())
-    assert (plugins / "portmap").is_symlink()
+    assert (plugins / "bandwidth").is_symlink()
     assert (plugins / "loopback").read_text() == "of the image"
 
 
@@ -170,13 +170,13 @@ def test_our_reference_plugins_are_upgraded_and_others_stay(tmp_path: Path, plug
     (plugins / "loopback").write_text("of the host")
     install_others(plugins, tmp_path, Installed())
     replaced = {name for name in OTHERS if (plugins / name).read_bytes() == b"v2+weftnet"}
-    assert replaced == {"bandwidth", "portmap"}
+    assert replaced == {"bandwidth"}
 
     (tmp_path / "10-next.conflist").touch()
     uninstall_others(plugins, tmp_path, Installed())
     assert (plugins / "portmap").exists(), "the next network may use it"
     uninstall_others(plugins, tmp_path / "empty", Installed())
-    assert {path.name for path in plugins.iterdir()} & set(OTHERS) == {"loopback"}
+    assert {path.name for path in plugins.iterdir()} & {*OTHERS, "portmap"} == {"loopback"}
 
 
 @pytest.mark.slow
@@ -190,7 +190,7 @@ def test_the_list_offers_only_versions_of_all_plugins(
     install_plugins(plugins, "1.0", Installed())
     options = ConflistOptions(extra=[{"type": name}])
     extra = extra_versions(options, plugins, "/usr/lib/cni")
-    assert conflist(options, ["0.4.0", "1.0.0", "1.1.0"], extra)["cniVersions"][-1] == newest
+    assert conflist(options, extra)["cniVersions"][-1] == newest
 
 
 def test_conflist() -> None:
@@ -203,55 +203,60 @@ def test_conflist() -> None:
                 "type": "weave-net",
                 "hairpinMode": True,
                 "weaveManaged": True,
-                "capabilities": {"io.kubernetes.cri.pod-annotations": True},
+                "capabilities": {"io.kubernetes.cri.pod-annotations": True, "portMappings": True},
             },
-            {"type": "portmap", "capabilities": {"portMappings": True}, "snat": True},
         ],
     }
 
 
-def test_conflist_for_an_old_portmap() -> None:
+def test_conflist_for_an_old_plugin() -> None:
     shape = conflist(ConflistOptions(hairpin=False), ["0.3.1", "0.4.0"])
     assert (shape["cniVersion"], shape["cniVersions"]) == ("0.4.0", ["0.3.1", "0.4.0"])
     assert shape["plugins"][0]["hairpinMode"] is False
 
 
-def test_conflist_without_portmap_and_with_more() -> None:
-    shape = conflist(ConflistOptions(extra=[{"type": "bandwidth"}], pending=Path("/p")), None)
+def test_conflist_with_more() -> None:
+    shape = conflist(ConflistOptions(extra=[{"type": "bandwidth"}], pending=Path("/p")))
     assert [one["type"] for one in shape["plugins"]] == ["weave-net", "bandwidth"]
     assert shape["plugins"][0]["pendingDir"] == "/p"
     assert shape["cniVersions"][-1] == "1.1.0"
 
 
-@pytest.mark.slow
-@needs_reference
-def test_portmap_versions_are_queried() -> None:
-    assert portmap_versions(Path("/usr/lib/cni")) == ["0.3.1", "0.4.0", "1.0.0"]
-    assert portmap_versions(Path("/nowhere"), "/nowhere:/usr/lib/cni") is not None
-    assert portmap_versions(Path("/nowhere")) is None
-
-
 @pytest.mark.parametrize("text", ["exit 1", "echo nonsense", "echo '{}'", "echo '[]'"])
-def test_portmap_with_invalid_output(tmp_path: Path, text: str) -> None:
-    (tmp_path / "portmap").write_text(f"#!/bin/sh\ncat >/dev/null\n{text}\n")
-    (tmp_path / "portmap").chmod(0o755)
-    assert portmap_versions(tmp_path) is None
+def test_an_extra_plugin_with_invalid_output(tmp_path: Path, text: str) -> None:
+    (tmp_path / "tuning").write_text(f"#!/bin/sh\ncat >/dev/null\n{text}\n")
+    (tmp_path / "tuning").chmod(0o755)
+    assert extra_versions(ConflistOptions(extra=[{"type": "tuning"}]), tmp_path)[-1] == "1.0.0"
+
+
+@pytest.mark.parametrize("extra", [[], [PORTMAP | {"masqAll": True}]])
+def test_only_one_plugin_publishes_ports_after_an_update(
+    tmp_path: Path, extra: list[dict[str, Any]]
+) -> None:
+    earlier = conflist(ConflistOptions())
+    earlier["plugins"].append(PORTMAP)
+    (tmp_path / CONFLIST).write_text(json.dumps(earlier))
+    for _ in range(2):
+        write_conflist(tmp_path, conflist(ConflistOptions(extra=extra)), Installed())
+        ours, *others = json.loads((tmp_path / CONFLIST).read_text())["plugins"]
+        assert others == extra
+        assert ("portMappings" in ours["capabilities"]) == (not extra)
 
 
 def test_the_conflist_is_written_if_absent_and_updated_if_ours(tmp_path: Path) -> None:
     path = tmp_path / CONFLIST
     into = Installed()
-    write_conflist(tmp_path, conflist(ConflistOptions(), None), into)
+    write_conflist(tmp_path, conflist(ConflistOptions()), into)
     assert path.stat().st_mode & 0o777 == 0o600
     assert len(into.done) == 1
-    write_conflist(tmp_path, conflist(ConflistOptions(), None), into)
+    write_conflist(tmp_path, conflist(ConflistOptions()), into)
     assert len(into.done) == 1
-    write_conflist(tmp_path, conflist(ConflistOptions(hairpin=False), None), into)
+    write_conflist(tmp_path, conflist(ConflistOptions(hairpin=False)), into)
     assert json.loads(path.read_bytes())["plugins"][0]["hairpinMode"] is False
     assert list(tmp_path.iterdir()) == [path]
 
 
-@pytest.mark.parametrize("place", [0, 1, 2, 3])
+@pytest.mark.parametrize("place", [0, 1, 2])
 def test_what_others_have_added_stays(tmp_path: Path, place: int) -> None:
     path, mesh = tmp_path / CONFLIST, {"type": "mesh-cni", "log": "info"}
     first = conflist(ConflistOptions(extra=[{"type": "tuning"}]), ["1.0.0"])
@@ -264,15 +269,15 @@ def test_what_others_have_added_stays(tmp_path: Path, place: int) -> None:
         shape = conflist(ConflistOptions(hairpin=False, extra=extra), ["1.0.0", "1.1.0"])
         write_conflist(tmp_path, shape, Installed())
         found = json.loads(path.read_text())
-        assert found["plugins"].pop(place if place < 3 else -1) == mesh
+        assert found["plugins"].pop(place if place < 2 else -1) == mesh
         assert found == shape | {"disableGC": True, "cniVersions": ["1.0.0"]}
 
 
 def test_the_extra_plugins_of_an_earlier_release_are_not_doubled(tmp_path: Path) -> None:
-    earlier = conflist(ConflistOptions(), None)
+    earlier = conflist(ConflistOptions())
     earlier["plugins"].append({"type": "tuning", "mtu": 1300})
     (tmp_path / CONFLIST).write_text(json.dumps(earlier))
-    shape = conflist(ConflistOptions(extra=[{"type": "tuning"}]), None)
+    shape = conflist(ConflistOptions(extra=[{"type": "tuning"}]))
     write_conflist(tmp_path, shape, Installed())
     assert json.loads((tmp_path / CONFLIST).read_text()) == shape
 
@@ -284,7 +289,7 @@ def test_weave_nets_conflist_is_replaced(tmp_path: Path, hairpin: bool) -> None:
     (tmp_path / CONFLIST).write_text(json.dumps(weaves))
     (tmp_path / "10-weave.conf").write_text("{}")
     into = Installed()
-    write_conflist(tmp_path, conflist(ConflistOptions(), None), into)
+    write_conflist(tmp_path, conflist(ConflistOptions()), into)
     assert len(into.done) == 2
     assert [path.name for path in tmp_path.iterdir()] == [CONFLIST]
 
@@ -303,7 +308,7 @@ def test_a_users_conflist_stays(tmp_path: Path, users: str) -> None:
     path.write_text(users)
     assert not is_managed(users.encode())
     into = Installed()
-    write_conflist(tmp_path, conflist(ConflistOptions(), None), into)
+    write_conflist(tmp_path, conflist(ConflistOptions()), into)
     assert path.read_text() == users
     assert len(into.warnings) == 1
     uninstall(tmp_path, tmp_path, into)
@@ -317,7 +322,7 @@ def test_conflist_that_is_a_link(tmp_path: Path) -> None:
     directory.mkdir()
     (directory / CONFLIST).symlink_to(victim)
     into = Installed()
-    write_conflist(directory, conflist(ConflistOptions(), None), into)
+    write_conflist(directory, conflist(ConflistOptions()), into)
     uninstall(directory, directory, into)
     assert ["stays as it is" in each for each in into.warnings] == [True, True]
     assert (directory / CONFLIST).is_symlink()
@@ -326,7 +331,7 @@ def test_conflist_that_is_a_link(tmp_path: Path) -> None:
 
 def test_uninstall(plugins: Path, tmp_path: Path) -> None:
     configs = tmp_path / "net.d"
-    write_conflist(configs, conflist(ConflistOptions(), None), Installed())
+    write_conflist(configs, conflist(ConflistOptions()), Installed())
     (plugins / "portmap").write_text("another's")
     into = Installed()
     uninstall(plugins, configs, into)
@@ -390,7 +395,6 @@ def test_install_and_uninstall(tmp_path: Path) -> None:
     extra = '[{"type": "bandwidth"}]'
     done = setup(tmp_path, "--now", "--no-hairpin", f"--extra-plugins={extra}")
     assert done.returncode == 0, done.stderr
-    assert "portmap" in done.stderr
     shape = json.loads((tmp_path / "net.d" / CONFLIST).read_text())
     assert [one["type"] for one in shape["plugins"]] == ["weave-net", "bandwidth"]
     assert shape["plugins"][0]["routerSocket"] == str(tmp_path / "cni.sock")

@@ -69,7 +69,7 @@ def test_no_list_names_a_missing_plugin(tmp_path: Path, files: CniFiles) -> None
 
 def test_a_changed_list_stays(tmp_path: Path, files: CniFiles) -> None:
     path = tmp_path / "net.d" / CONFLIST
-    path.write_text(path.read_text().replace("portmap", "istio-cni"))
+    path.write_text(path.read_text().replace("weave-net", "istio-cni"))
     (tmp_path / "bin" / f"weft-plugin-{VERSION}").unlink()
     files.repair()
     files.repair()
@@ -105,25 +105,16 @@ def test_plugins_that_the_init_container_could_not_update(tmp_path: Path, files:
     assert contents(tmp_path) == before
 
 
-def test_the_list_keeps_portmap_while_no_process_can_be_started(
+def test_the_list_stays_while_no_process_can_be_started(
     tmp_path: Path, files: CniFiles, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object, **__: object) -> None:
         raise OSError(errno.EAGAIN, "Resource temporarily unavailable")
 
+    before = contents(tmp_path)
+    options = install.ConflistOptions(extra=[{"type": "bandwidth"}])
+    files = CniFiles(tmp_path / "bin", tmp_path / "net.d", options, tmp_path)
     monkeypatch.setattr(subprocess, "run", refuse)
-    with pytest.raises(ConfigError, match="portmap cannot be started"):
+    with pytest.raises(ConfigError, match="bandwidth cannot be started"):
         files.write()
-    assert "portmap" in (tmp_path / "net.d" / CONFLIST).read_text()
-
-
-def test_portmap_returns_to_the_list_once_it_responds(tmp_path: Path, files: CniFiles) -> None:
-    plugin, path = tmp_path / "bin" / "portmap", tmp_path / "net.d" / CONFLIST
-    working = plugin.read_text()
-    plugin.write_text("#!/bin/sh\nexit 2\n")
-    files.write()
-    files.repair()
-    assert "portmap" not in path.read_text()
-    plugin.write_text(working)
-    files.repair()
-    assert "portmap" in path.read_text()
+    assert contents(tmp_path) == before

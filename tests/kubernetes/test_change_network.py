@@ -32,7 +32,8 @@ MANIFEST = f"--filename={programs.MANIFEST.with_name('uninstall.yaml')}"
 SYSTEM = "--namespace=kube-system"
 LISTEN = "import signal, socket; mesh = socket.create_server(('', 6783)); signal.pause()"
 NETWORK_STATE = """
-ip -brief address; ip route; iptables-save; nft list tables; ipset list -name; ip xfrm state
+ip -brief address; ip route; iptables-save; nft list tables; nft list chains
+ipset list -name; ip xfrm state
 find /etc/cni/net.d /etc/systemd/network /etc/NetworkManager/conf.d -mindepth 1
 """
 
@@ -55,8 +56,8 @@ async def traces(node: KubeNode, pattern: str) -> list[str]:
     return re.findall(rf"(?im)^.*(?:{pattern}).*$", await shell(node, NETWORK_STATE))
 
 
-async def publish_port(cluster: Cluster, node: KubeNode) -> None:
-    """Start a pod with a host port."""
+async def publish_port(cluster: Cluster, node: KubeNode, rule: str) -> None:
+    """Start a pod with a host port, and wait for a rule that matches ``rule``."""
     ports = [{"containerPort": 80, "hostPort": 8080}]
     container = {"name": "pause", "image": settings.PAUSE_IMAGE, "ports": ports}
     spec = {"nodeName": node.name, "terminationGracePeriodSeconds": 2, "containers": [container]}
@@ -64,7 +65,7 @@ async def publish_port(cluster: Cluster, node: KubeNode) -> None:
     await cluster.kubectl("create", "--filename=-", stdin=json.dumps(pod))
 
     async def published() -> bool:
-        return bool(await traces(node, "CNI-DN-"))
+        return bool(await traces(node, rule))
 
     await until(published, "the host port is forwarded", timeout_s=120, poll_s=0.5)
 
@@ -95,7 +96,7 @@ async def come_from_flannel_and_calico(cluster: Cluster) -> None:
     await cluster.apply(other_networks.MANIFEST)
     await cluster.until_ready()
     await web.start(cluster)
-    await publish_port(cluster, flannel)
+    await publish_port(cluster, flannel, "CNI-DN-")
 
     delete_old_network, clean_flannel, clean_calico, install = MIGRATION.blocks()
     await follow(flannel, delete_old_network)
@@ -111,10 +112,9 @@ async def come_from_flannel_and_calico(cluster: Cluster) -> None:
 
 
 async def check_status_is_called(cluster: Cluster) -> None:
-    """Expect STATUS only on the second node: the first has an old portmap of its own."""
-    old, new = (node.host.run_path / "weave" / "cni.sock.served" for node in cluster.nodes)
-    await until(new.exists, "containerd calls STATUS")
-    assert not old.exists()
+    for node in cluster.nodes:
+        served = node.host.run_path / "weave" / "cni.sock.served"
+        await until(served.exists, "containerd calls STATUS")
 
 
 async def check_uninstall_is_refused(cluster: Cluster, reason: str) -> None:
@@ -166,7 +166,7 @@ async def test_to_weftnet_and_on_to_another_network() -> None:
         await come_from_flannel_and_calico(cluster)
         await check_status_is_called(cluster)
         await check_refusals(cluster)
-        await publish_port(cluster, second)
+        await publish_port(cluster, second, "chain published")
         await uninstall(cluster)
         for node, number, other, its in ((first, 1, second, 2), (second, 2, first, 1)):
             await other_networks.serve_by_bridge(node, number, "next", "cni0")

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Protocol, Self
 
 from tests.cluster.server import ApiServer, listen
-from tests.cni.calls.runtime import STUB, Outcome, Pod, run_plugin
+from tests.cni.calls.runtime import REFERENCE, STUB, Outcome, Pod, run_plugin
 from tests.waiting import until
 from weftnet.cni.install import CONFLIST
 from weftnet.lab.host import Host, weft_environment
@@ -69,15 +70,21 @@ class Kubelets:
             "pendingDir": str(host.run_path / "pending-del"),
             **keys,
         }
-        environment = {
+        environment = self.variables(command, pod) | {"CNI_ARGS": args}
+        stdin = json.dumps(config).encode()
+        return run_plugin(self._plugin, stdin, environment, host.namespace.net_path)
+
+    @staticmethod
+    def variables(command: str, pod: Sandbox) -> dict[str, str]:
+        """Return the environment in which a runtime calls a plugin."""
+        return {
+            "PATH": os.environ["PATH"],
+            "CNI_PATH": f"/nowhere:{REFERENCE}",
             "CNI_COMMAND": command,
             "CNI_CONTAINERID": pod.container,
             "CNI_NETNS": pod.netns,
             "CNI_IFNAME": "eth0",
-            "CNI_ARGS": args,
         }
-        stdin = json.dumps(config).encode()
-        return run_plugin(self._plugin, stdin, environment, host.namespace.net_path)
 
 
 class Cluster(Kubelets):

@@ -43,8 +43,7 @@ async def test_sandbox_made_checked_and_removed(short: Path) -> None:
         node = RuntimeLabHost(host, short / "h1")
         node.bin.mkdir()
         node.configs.mkdir()
-        for plugin in ("portmap", "loopback"):
-            shutil.copy(REFERENCE / plugin, node.bin)
+        shutil.copy(REFERENCE / "loopback", node.bin)
         containerd = Containerd(
             node.directory,
             node.bin,

@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 
-from tests.cni.calls.runtime import REFERENCE
 from tests.docs.pages import Page
 from tests.runtimes.docker import NEEDS_DOCKER, Docker, box_archive, prepare_host, start_dockers
 from tests.runtimes.docker_driver import (
@@ -36,7 +35,6 @@ pytestmark = [
     pytest.mark.anyio,
     pytest.mark.daily,
     pytest.mark.skipif(not NOMAD.exists(), reason="needs Nomad: run tools/setup.sh test-daily"),
-    pytest.mark.skipif(not (REFERENCE / "portmap").exists(), reason="needs the plugin portmap"),
 ]
 
 #: A server and client in one, which contacts no update service, cloud, Consul or Vault.

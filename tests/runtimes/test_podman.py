@@ -65,7 +65,7 @@ async def test_containers_of_two_hosts(short: Path) -> None:
             assert attached == {ids[number][:12]: [f"{addresses[number]}/12"]}
         podmans[0].ping("c0", addresses[1])
         podmans[1].ping("c1", addresses[0])
-        # published ports, through portmap
+        # published ports
         assert nodes[0].fetch("127.0.0.1", 8080) == "hello"
         assert nodes[1].fetch(nodes[0].host.address, 8080) == "hello"
         # control is unreachable: removal succeeds all the same, and is made good when it is back

@@ -166,6 +166,7 @@ class HostSettings(msgspec.Struct, frozen=True):
             docker_driver=self.docker_driver,
             port_security=self.port_security,
             revoked_flows=self.revoked_flows,
+            services_first=self.is_routable,
             rewrites=not in_user_namespace(),
         )
 
@@ -237,6 +238,7 @@ class HostService:
         #: Emitted at the start, and when links or addresses of the host have changed.
         self.links_changed = Signal[[]]()
         self.links_changed.connect(self.addresses.reconcile_soon)
+        self.links_changed.connect(self._rules.request)  # published ports follow the addresses
         #: Emitted when the result of :meth:`has_lan` may have changed.
         self.lans_changed = Signal[[]]()
         #: Emitted when the result of :meth:`can_isolate` may have changed.

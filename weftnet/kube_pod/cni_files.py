@@ -45,7 +45,6 @@ class CniFiles:
         self._source = source
         self._watched: list[Path] = []
         self._missing: set[Path] = set()
-        self._lacks_portmap = False
         #: Why missing files are not restored; None if none is missing.
         self.warning: NodeWarning | None = None
 
@@ -76,7 +75,7 @@ class CniFiles:
         """
         self._provide_plugins()
         into = install.Installed()
-        self._write_list(into)
+        install.write_conflist(self._list.parent, self._shape(), into)
         _log(into)
         names = (*install.NAMES, *install.OTHERS, *(one["type"] for one in self._options.extra))
         self._watched = [self._list, *filter(_exists, (self._plugins / name for name in names))]
@@ -89,10 +88,6 @@ class CniFiles:
         before, self._missing = self._missing, {one for one in self._watched if not _exists(one)}
         if not (missing := before & self._missing):
             self.warning = None
-            # If the list was written without portmap, probe that plugin again. It may have failed
-            # only for lack of threads or memory.
-            if self._lacks_portmap and install.portmap_versions(self._plugins, _cni_path()):
-                self.write()
             return
         into = install.Installed()
         try:
@@ -117,7 +112,7 @@ class CniFiles:
             return
         if self._list.with_name(_RENAMED).exists() and first_network(self._list.parent):
             raise ConfigError("Cilium renames the list; remove Cilium or Weftnet from the cluster")
-        self._write_list(into)
+        install.write_conflist(self._list.parent, self._shape(), into)
 
     def _provide_plugins(self) -> None:
         """Install the plugins that the init container could not, or that were deleted since.
@@ -140,17 +135,8 @@ class CniFiles:
                 )
 
     def _shape(self) -> dict[str, Any]:
-        portmap = install.portmap_versions(self._plugins, _cni_path())
         extra = install.extra_versions(self._options, self._plugins, _cni_path())
-        return install.conflist(self._options, portmap, extra)
-
-    def _write_list(self, into: install.Installed) -> None:
-        shape = self._shape()
-        lacks_portmap = all(one["type"] != "portmap" for one in shape["plugins"])
-        if lacks_portmap:
-            into.warnings.append(f"there is no portmap plugin in {self._plugins}: no host ports")
-        install.write_conflist(self._list.parent, shape, into)
-        self._lacks_portmap = lacks_portmap
+        return install.conflist(self._options, extra)
 
 
 def _cni_path() -> str:

@@ -158,16 +158,12 @@ def setup_cni(
             install.install_podman_plugin(usual, into)
         except ConfigError as err:  # /usr may be read-only on a host that needs only CNI
             into.warnings.append(f"podman has no driver weave: {err}")
-    path = os.environ.get("CNI_PATH", "")
-    versions = install.portmap_versions(directory, path)
-    of_extra = install.extra_versions(settings, directory, path)
-    if not versions:
-        into.warnings.append(f"there is no portmap plugin in {directory}: no host ports")
+    versions = install.extra_versions(settings, directory, os.environ.get("CNI_PATH", ""))
     api = control_socket.absolute().with_name(_API_SOCKET)
 
     def network() -> dict[str, Any]:
         bridge = weave_bridge or running_bridge(str(api))
-        return install.conflist(replace(settings, bridge=bridge), versions, of_extra)
+        return install.conflist(replace(settings, bridge=bridge), versions)
 
     if not now:
         problem = _until_ready(directory / "weave-net", network, wait)

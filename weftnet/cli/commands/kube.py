@@ -48,7 +48,7 @@ Prepare a Kubernetes host, from an init container. Installs the CNI plugins, loa
 enables IPv4 forwarding. If IPALLOC_RANGE6 is set, it enables IPv6 forwarding too. Raises the limits
 of the neighbour tables if they have the kernel's defaults, unless RAISE_NEIGHBOUR_LIMITS is 0.
 
-The standard plugins portmap, loopback and bandwidth are copied unless the host has its own. The
+The standard plugins loopback and bandwidth are copied unless the host has its own. The
 node writes the CNI configuration later, once it can serve pods. A failed step causes only a
 warning, so that the node can still start. The node installs missing plugins as soon as it can.
 
@@ -175,7 +175,7 @@ def kube_init(
         typer.Option(
             "--plugins-from",
             metavar="DIR",
-            help="Directory to copy the plugins portmap, loopback and bandwidth from.",
+            help="Directory to copy the plugins loopback and bandwidth from.",
         ),
     ] = Path("/usr/lib/cni"),
     host_root: opt.HostRoot = "",

@@ -3,17 +3,26 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Iterator
 from contextlib import asynccontextmanager
 from functools import cache
+from typing import Final
 
 import anyio
+from msgspec.structs import replace
 
 from weftnet.base.threads import run_in_thread
 from weftnet.host.firewall.ports import Published, Reach
+from weftnet.linux import uapi
+from weftnet.linux.addresses import list_addresses
+from weftnet.linux.devices import index_of
 from weftnet.linux.packet_filter.conntrack import delete_flows
 from weftnet.linux.routes import is_local
+from weftnet.linux.rtnetlink import RouteSocket
 from weftnet.linux.settings import sysctl
+
+#: The device on which kube-proxy in IPVS mode gives the host the addresses of all Services.
+_IPVS_DEVICE: Final = "kube-ipvs0"
 
 
 class Publisher:
@@ -45,6 +54,8 @@ class Publisher:
         """
         async with self._lock:
             ports = tuple(port for listed in self.desired.values() for port in listed)
+            if ports and (device := index_of(_IPVS_DEVICE)):
+                ports = await run_in_thread(tuple, _on_own_addresses(ports, device))
             # On the first call, assume that the previous process left rules for these same ports.
             before = ports if self._applied is None else self._applied
             has, had = (any(port.has_loopback for port in each) for each in (ports, before))
@@ -58,6 +69,23 @@ class Publisher:
                 sysctl.ensure(self._localnet, "1")
             if changed := [each for each in {*ports} ^ {*before} if each.protocol == "udp"]:
                 await run_in_thread(_delete_flows, changed)
+
+
+def _on_own_addresses(ports: Collection[Published], device: int) -> Iterator[Published]:
+    """Yield the ports for each address of the host, except for those that only ``device`` has.
+
+    Otherwise a host port 443 would capture that port of every Service, even of the API server.
+    """
+    with RouteSocket() as host:
+        listed = [each for each in list_addresses(host) if each.scope != uapi.RT_SCOPE_LINK]
+    own = [each.address.ip for each in listed if each.index != device]
+    services = {each.address.ip for each in listed}.difference(own)
+    for port in ports:
+        if port.host_ip is None or port.host_ip.is_unspecified:
+            version = port.address.version
+            yield from (replace(port, host_ip=each) for each in own if each.version == version)
+        elif port.host_ip not in services:
+            yield port
 
 
 def _delete_flows(changed: Collection[Published]) -> None:

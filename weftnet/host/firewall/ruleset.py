@@ -92,6 +92,8 @@ _DISCOVERY: Final = (130, 135, 136)
 # Ref: linux/netfilter_ipv4.h.
 _SRCNAT: Final = 100
 _DSTNAT: Final = -100
+#: After kube-proxy's DNAT, and after the hooks of IPVS.
+_AFTER_SERVICES: Final = -97
 _CONNTRACK: Final = -200
 #: Just before the tables "filter" and "raw"; the latter comes before connection tracking.
 _FILTER: Final = -1
@@ -142,6 +144,7 @@ class HostRules:
     - ``ports``: the containers on the bridge.
     - ``published``: ports of the host that are forwarded to containers. If two entries have the
       same host port, the first one applies.
+    - ``services_first``: true if kube-proxy's rules take precedence over the published ports.
     - ``port_security``: see :mod:`weftnet.host.firewall.port_security`.
     - ``revoked_flows``: true if packets of revoked flows are rejected; see
       :mod:`weftnet.linux.packet_filter.revoked_flows`.
@@ -174,6 +177,7 @@ class HostRules:
     uplinks: tuple[str, ...] = ()
     ports: Ports = field(default_factory=dict)
     published: tuple[Published, ...] = ()
+    services_first: bool = False
     port_security: bool = False
     revoked_flows: bool = False
     untracked: frozenset[Family] = frozenset()
@@ -305,9 +309,11 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
     if published:
         # A container may also be on a network of its runtime, which publishes the same ports. Our
         # rules must come before the runtime's, because the container sends its replies by its
-        # default route, which goes through the overlay.
+        # default route, which goes through the overlay. But a pod must not capture a Service that
+        # uses an address of the host.
+        priority = _AFTER_SERVICES if rules.services_first else _DSTNAT - 1
         for name, hook in (("published", "prerouting"), ("published-local", "output")):
-            yield name, hook, "nat", _DSTNAT - 1, _published(published, family, hook)
+            yield name, hook, "nat", priority, _published(published, family, hook)
     if any(each.reach is Reach.ALL for each in published):
         yield "loopback", "prerouting", "filter", _RAW, _loopback(rules, family)
     if hidden := [each.host_ip for each in published if each.reach is Reach.FROM_HOST]:
