@@ -124,7 +124,7 @@ def test_a_new_password_replaces_no_pod_and_its_secret_is_kept() -> None:
 
 
 def test_the_keys_of_outside_hosts_outlive_the_release() -> None:
-    keys = render({"encryption": {"hostKeys": True}})["ConfigMap/weave-net-host-keys"]
+    keys = render({})["ConfigMap/weave-net-host-keys"]
     assert keys["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
 
 

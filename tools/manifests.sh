@@ -12,9 +12,7 @@ render() { # HEADING ARGUMENT...
 }
 
 render "Weftnet as the pod network of a Kubernetes cluster, or in Weave Net's place: docs/operate/kubernetes.md" \
-    --set=update.reserve=true >"$out/weave-net.yaml"
+    --set=update.reserve=true --kube-version=1.30.0 >"$out/weave-net.yaml"
 render "PodMonitor, alerts and dashboard for the Prometheus Operator and Grafana: docs/operate/monitoring.md" \
     --show-only templates/monitoring.yaml --set=metrics.{podMonitor,rules,dashboard}.enabled=true \
     >"$out/monitoring.yaml"
-render "What host keys need besides WEFT_HOST_KEYS=1, for Kubernetes 1.30 or newer: docs/guides/encryption.md" \
-    --show-only templates/host-keys.yaml --set=encryption.hostKeys=true --kube-version=1.30.0 >"$out/host-keys.yaml"

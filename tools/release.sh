@@ -42,7 +42,7 @@ for ARCH in ${ARCHES:-amd64 arm64}; do
     cp "build/weftnet${cross:+-$arch}.tar" "$out.new/weftnet-$version-image-$arch.tar"
 done
 build/tools/bin/python tools/sbom.py "$out.new" "$out.new"/*{.whl,.deb,.rpm,-linux-*.tar.gz,.tar}
-cp build/sdist/*.tar.gz deploy/kubernetes/{host-keys,weave-rights}.yaml "$out.new"
+cp build/sdist/*.tar.gz deploy/kubernetes/weave-rights.yaml "$out.new"
 for manifest in kubernetes/weave-net.yaml kubernetes/uninstall.yaml docker/compose.yaml; do
     sed "s|image: localhost/weftnet:|image: $image:|" "deploy/$manifest" >"$out.new/${manifest#*/}"
 done

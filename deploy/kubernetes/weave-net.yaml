@@ -10,6 +10,16 @@ value: 1000000000
 preemptionPolicy: Never
 description: Keeps room for an update of the pod network, and never takes it from another pod.
 ---
+# The account with which those hosts read the members.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: weave-net-outside
+  namespace: kube-system
+  labels:
+    app.kubernetes.io/name: weftnet
+    name: weave-net
+---
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -18,6 +28,19 @@ metadata:
     app.kubernetes.io/name: weftnet
     name: weave-net
   namespace: kube-system
+---
+# The names and keys of hosts that are no Nodes. Updates leave its data alone.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: weave-net-host-keys
+  namespace: kube-system
+  annotations: # an uninstall must not discard the keys
+    helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+  labels:
+    app.kubernetes.io/name: weftnet
+    name: weave-net
 ---
 # The nodes list the cluster's routers in its annotations.
 apiVersion: v1
@@ -28,6 +51,22 @@ metadata:
     app.kubernetes.io/name: weftnet
     name: weave-net
   namespace: kube-system
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: weave-net-outside
+  labels:
+    app.kubernetes.io/name: weftnet
+    name: weave-net
+rules:
+- apiGroups: [""]
+  resources: [nodes]
+  verbs: [list, watch]
+- apiGroups: [""]
+  resources: [configmaps]
+  resourceNames: [weave-net-host-keys]
+  verbs: [list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -65,6 +104,22 @@ rules:
   resources: [customresourcedefinitions]
   resourceNames: [clusternetworkpolicies.policy.networking.k8s.io]
   verbs: [watch]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: weave-net-outside
+  labels:
+    app.kubernetes.io/name: weftnet
+    name: weave-net
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: ClusterRole
+  name: weave-net-outside
+subjects:
+- kind: ServiceAccount
+  name: weave-net-outside
+  namespace: kube-system
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -445,3 +500,41 @@ spec:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true
           capabilities: {drop: [ALL]}
+---
+# The pods may patch the status of every Node. This keeps each to the keys of its own.
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  name: weave-net-host-keys
+  labels:
+    app.kubernetes.io/name: weftnet
+    name: weave-net
+spec:
+  failurePolicy: Fail
+  matchConstraints:
+    resourceRules:
+    - apiGroups: [""]
+      apiVersions: [v1]
+      operations: [UPDATE]
+      resources: [nodes, nodes/status]
+  matchConditions:
+  - name: by-weave-net
+    expression: request.userInfo.username == "system:serviceaccount:kube-system:weave-net"
+  validations:
+  - expression: >-
+      object.metadata.name in request.userInfo.?extra[?"authentication.kubernetes.io/node-name"].orValue([])
+      || ["weft/host-key", "weft/denials-key"].all(key,
+      object.metadata.?annotations[?key].orValue("") == oldObject.metadata.?annotations[?key].orValue(""))
+    message: a pod of weave-net may change weft/host-key and weft/denials-key only on its own Node
+    reason: Forbidden
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  name: weave-net-host-keys
+  labels:
+    app.kubernetes.io/name: weftnet
+    name: weave-net
+spec:
+  policyName: weave-net-host-keys
+  validationActions: [Deny]

@@ -90,6 +90,9 @@ class Peer:
         shown = {"has_ring": self.has_ring(), "ring": self.ring_name, "is_legacy": False}
         self.model.set_node(self.node, peer=self.peer, mtu=self.mtu, **shown)
 
+    def has_key(self) -> bool:
+        return False
+
     def has_ring(self) -> bool:
         return bool(self.ring_name)
 

@@ -56,6 +56,9 @@ class FakeNode:
     def prescribe_ring(self, name: str) -> None:
         self.prescribed = name
 
+    def has_key(self) -> bool:
+        return False
+
     def has_ring(self) -> bool:
         return self.is_seeded
 

@@ -110,3 +110,9 @@ def test_only_a_node_that_gives_its_key_up_unlocks():
     for now in (0, 2 * SETTLE_S):
         roster.advance(False, now)
     assert (roster.keyless, roster.revoked) == (Keyless.ALL, set())
+
+
+def test_a_key_that_is_given_up_for_a_password_does_not_open_the_network():
+    roster = roster_of(Lock.LOCKED)
+    roster.put("node2", f"{name_of(2)} none password")
+    assert (roster.keyless, restarted(roster).keyless) == (Keyless.PASSWORD, Keyless.PASSWORD)

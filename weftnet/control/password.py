@@ -160,9 +160,13 @@ def check_password(
     if password.value is None:
         had_one = was_encrypted or PasswordRecord(options.db_prefix).exists()
         if had_one and not options.no_password and not uses_host_keys(options):
-            had_keys = os.path.lexists(KeyFiles(options.db_prefix).key)
-            forgotten = _forgotten_keys if had_keys else forgotten_password
-            raise forgotten(in_pod=options.kubernetes)
+            if not os.path.lexists(KeyFiles(options.db_prefix).key):
+                raise forgotten_password(in_pod=options.kubernetes)
+            if not options.kubernetes:  # a pod keeps its key without any option
+                raise StartRefusedError(
+                    "this node has had host keys, and would now run unencrypted; launch it as "
+                    "before, or with --join or --password-file; --no-password turns encryption off"
+                )
     elif options.no_password:
         others = "" if options.kubernetes else f", {VARIABLE} or the credential {CREDENTIAL}"
         raise StartRefusedError(
@@ -221,24 +225,11 @@ def _check_key_options(options: ControlOptions) -> None:
             "--host-keys: this is for a pod of Kubernetes; on a host, run 'weft invite' instead"
         )
     if options.kubernetes and options.members_kubeconfig is not None:
-        raise StartRefusedError("--members-kubeconfig: a pod needs none; set WEFT_HOST_KEYS=1")
+        raise StartRefusedError("--members-kubeconfig: a pod needs none; remove it")
     if options.no_host_keys and (options.host_keys or options.members_kubeconfig is not None):
         raise StartRefusedError("--no-host-keys: another option turns host keys on; remove one")
     if options.host_keys and options.no_password:
         raise StartRefusedError("--no-password: --host-keys turns encryption on; remove one")
-
-
-def _forgotten_keys(*, in_pod: bool) -> StartRefusedError:
-    remedy = (
-        "set WEFT_HOST_KEYS=1 again; or, to turn encryption off, set WEFT_NO_PASSWORD=1 in the "
-        "ConfigMap weave-net-settings"
-        if in_pod
-        else "launch it as before, or with --join or --password-file; --no-password turns "
-        "encryption off"
-    )
-    return StartRefusedError(
-        f"this node has had host keys, and would now run unencrypted; {remedy}"
-    )
 
 
 def forgotten_password(*, in_pod: bool) -> StartRefusedError:

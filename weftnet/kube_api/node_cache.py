@@ -6,17 +6,24 @@ from collections.abc import Callable, Mapping
 from typing import Final
 from urllib.parse import quote
 
+import msgspec
+
 from weftnet.base.trigger import Trigger
 from weftnet.kube_api import store
 from weftnet.kube_api.api import Api
-from weftnet.kube_api.errors import MALFORMED, NOT_FOUND, ApiError
+from weftnet.kube_api.errors import MALFORMED, NOT_FOUND, ApiError, decode
 from weftnet.kube_api.nodes import PATH, ClusterNode, read_node
 from weftnet.kube_api.store import ApiStore
 from weftnet.kube_api.watching import reflect
 
 _STORED_PER_S: Final = 50
+_SAMPLE: Final = 50
 #: A callback that takes a Node before and after a change. None means that the Node does not exist.
 Follower = Callable[[ClusterNode | None, ClusterNode | None], None]
+
+
+class _Page(msgspec.Struct):
+    items: list[msgspec.Raw] | None = None
 
 
 async def request_node(api: Api, name: str) -> ClusterNode | None:
@@ -30,6 +37,15 @@ async def request_node(api: Api, name: str) -> ClusterNode | None:
         if err.status != NOT_FOUND:
             raise
         return None
+
+
+async def request_some_nodes(api: Api) -> list[ClusterNode]:
+    """Request the first page of the Nodes as they are now. Raises ApiError."""
+    page = decode(await api.request("GET", PATH, query={"limit": str(_SAMPLE)}), _Page)
+    try:
+        return [read_node(each) for each in page.items or ()]
+    except MALFORMED as err:
+        raise ApiError(f"a Node cannot be parsed: {err}") from err
 
 
 class NodeCache:

@@ -25,9 +25,11 @@ UNAVAILABLE: Final = "NetworkUnavailable"
 #: network policy has denied.
 DENIALS_KEY: Final = "weft/denials-key"
 #: The annotation with the peer's name and its public host key, followed by whether the network is
-#: locked. A peer without a key writes NO_KEY after its name.
+#: locked. A peer that has given its key up writes NO_KEY after its name, and then FOR_PASSWORD if
+#: it uses a password instead.
 HOST_KEY: Final = "weft/host-key"
 NO_KEY: Final = "none"
+FOR_PASSWORD: Final = "password"
 PEER: Final = "weft/peer"
 MTU: Final = "weft/mtu"
 BRIDGE_ADDRESSES: Final = "weft/bridge-addresses"
@@ -92,10 +94,30 @@ class ClusterNode(msgspec.Struct, frozen=True):
     #: The annotation with the name of the router's ring; "" without a ring, and with Weave Net.
     ring: str = ""
 
+    @property
+    def has_router(self) -> bool:
+        """Whether Weftnet or Weave Net has run on the Node."""
+        return bool(self.peer) or self.is_legacy
+
+    @property
+    def has_key(self) -> bool:
+        """Whether the Node's router has a host key."""
+        return bool(self.host_key) and not (self.is_legacy or self.gave_up_key)
+
+    @property
+    def gave_up_key(self) -> bool:
+        """Whether the Node's router was told to give its host key up."""
+        return gives_up_key(self.host_key)
+
     def address_in(self, family: Family) -> str:
         """Return the address that peers dial in a family; "" if the Node has none of it."""
         known = filter(None, (self.address, *self.addresses))
         return next((each for each in known if Family.of(each) is family), "")
+
+
+def gives_up_key(annotation: str) -> bool:
+    """Return whether the annotation HOST_KEY says that a peer has given its key up."""
+    return annotation.split()[1:2] == [NO_KEY]
 
 
 class _Meta(msgspec.Struct):

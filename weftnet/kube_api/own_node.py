@@ -94,9 +94,11 @@ def _annotations(of: Facts | nodes.ClusterNode) -> dict[str, str | None]:
 def _desired(facts: Facts, own: nodes.ClusterNode) -> dict[str, str | None]:
     has_served = facts.was_ready or own.revision == facts.revision
     revision = facts.revision if has_served else ""
-    # Peers that require host keys accept a Node without a key only if its annotation declares that
-    # it gave up its key.
-    host_key = facts.host_key or (f"{facts.peer} {nodes.NO_KEY}" if own.host_key else "")
+    # Without a key or the operator's choice, the node leaves the annotation as it is: peers unlock
+    # when they read that a key was given up. A Node that never showed a key has none to give up.
+    host_key = facts.host_key or ("" if own.is_legacy else own.host_key)
+    if nodes.gives_up_key(host_key) and not own.host_key:
+        host_key = ""
     return _annotations(
         replace(facts, mtu=facts.mtu or own.mtu, revision=revision, host_key=host_key)
     )

@@ -14,6 +14,7 @@ list:
 
     weft/nodes   {"ce:…": "<UID of the Node>"}: distinguishes Nodes that reuse a name
     weft/mtus    {"ce:…": 1438}: the MTU of each node's bridge
+    weft/keyed   ["ce:…"]: the peers that have a host key
     weft/seed    name of a peer that has the IPAM ring, or is about to seed it
     weft/ring    {"name":"ce:…","nodes":0}: the cluster's ring
 
@@ -39,6 +40,7 @@ _PREFIX: Final = "kube-peers.weave.works/"
 _PEERS: Final = f"{_PREFIX}peers"
 _NODES: Final = "weft/nodes"
 _MTUS: Final = "weft/mtus"
+_KEYED: Final = "weft/keyed"
 _SEED: Final = "weft/seed"
 _RING: Final = "weft/ring"
 
@@ -71,6 +73,7 @@ class Member(msgspec.Struct, frozen=True, array_like=True):
     node: str
     uid: str = ""
     mtu: int = 0
+    has_key: bool = False
 
 
 class RingRecord(msgspec.Struct, frozen=True):
@@ -108,6 +111,7 @@ class PeerList(msgspec.Struct, frozen=True):
         stored = meta.annotations or {}
         uids = _decoded(stored.get(_NODES), dict[str, str], {})
         mtus = _decoded(stored.get(_MTUS), dict[str, int], {})
+        keyed = _decoded(stored.get(_KEYED), set[str], ())
         listed = _decoded(stored.get(_PEERS), _Peers, _Peers()).peers or []
         locks = {
             key.removeprefix(_PREFIX).replace("_", ":"): value
@@ -116,7 +120,7 @@ class PeerList(msgspec.Struct, frozen=True):
         }
         mtus = {peer: mtu for peer, mtu in mtus.items() if mtu in MTUS}
         entries = {
-            name: Member(name, one.node_name, uids.get(name, ""), mtus.get(name, 0))
+            name: Member(name, one.node_name, uids.get(name, ""), mtus.get(name, 0), name in keyed)
             for one in listed
             if PEER_NAME.fullmatch(name := one.peer_name)
         }
@@ -148,6 +152,7 @@ def _listed(entries: Iterable[Member]) -> dict[str, str]:
         _PEERS: json.dumps({"Peers": peers}, separators=(",", ":")),
         _NODES: json.dumps(uids, separators=(",", ":")),
         _MTUS: json.dumps(mtus, separators=(",", ":")),
+        _KEYED: json.dumps([one.peer for one in ordered if one.has_key], separators=(",", ":")),
     }
 
 

@@ -37,6 +37,9 @@ class LocalPeer(LocalRing, Protocol):
     def mtu(self) -> int:
         """The MTU of this host's bridge; 0 while it is unknown."""
 
+    def has_key(self) -> bool:
+        """Return whether this peer has a host key."""
+
     def has_ring(self) -> bool:
         """Return whether this peer has an IPAM ring."""
 
@@ -191,7 +194,8 @@ class Planner:
         members = self._members
         listed = members.listed.entries.get(self._peer)
         mtu = self._local.mtu or (listed.mtu if listed else 0)
-        return Member(self._peer, members.node, members.nodes[members.node].uid, mtu)
+        uid = members.nodes[members.node].uid
+        return Member(self._peer, members.node, uid, mtu, self._local.has_key())
 
     def _write(self, content: PeerList) -> Write:
         """Return the step that writes ``content`` with this peer's entry added.

@@ -54,6 +54,17 @@ _WAITING_S: Final = 1.0
 _HANG_S: Final = 2.0
 #: Maximum number of consecutive steps; more would mean that another program reverts them.
 _STEPS_MAX: Final = 100
+_MAPS: Final = "/api/v1/namespaces/{}/configmaps"
+
+
+async def request_peer_list(api: Api, namespace: str) -> PeerList:
+    """Request the ConfigMap, which may not exist. Raises ApiError."""
+    try:
+        return PeerList.read(await api.request("GET", f"{_MAPS.format(namespace)}/{NAME}"))
+    except ApiError as err:
+        if err.status != NOT_FOUND:
+            raise
+        return PeerList()
 
 
 class LocalNode(LocalPeer, Protocol):
@@ -123,7 +134,7 @@ class RingKeeper:
         may_seed: bool,
     ) -> None:
         self._api = api
-        self._maps = f"/api/v1/namespaces/{namespace}/configmaps"
+        self._namespace = namespace
         self._node_cache = node_cache
         self._changed = node_cache.subscribe()
         self._local = local
@@ -236,7 +247,7 @@ class RingKeeper:
         """
         for _ in range(_STEPS_MAX):
             self._is_stale = False
-            self.members.set_list(await self._read())
+            self.members.set_list(await request_peer_list(self._api, self._namespace))
             self.read_at = anyio.current_time()
             if self._node_cache.own is not None:
                 self._local.prescribe_ring(self._planner.rings.cluster_ring())
@@ -288,23 +299,15 @@ class RingKeeper:
             await self._events.record("AddressesReclaimed", text, own.uid)
         return (step := self._planner.taken(peer)) is None or await self._write(step.content)
 
-    async def _read(self) -> PeerList:
-        try:
-            return PeerList.read(await self._api.request("GET", f"{self._maps}/{NAME}"))
-        except ApiError as err:
-            if err.status != NOT_FOUND:
-                raise
-            return PeerList()
-
     async def _write(self, content: PeerList) -> bool:
         """Write the ConfigMap; return False if another node has written since."""
-        body = content.body(self.members.listed)
+        body, maps = content.body(self.members.listed), _MAPS.format(self._namespace)
         try:
             if content.version:
-                path, kind = f"{self._maps}/{NAME}", "application/merge-patch+json"
+                path, kind = f"{maps}/{NAME}", "application/merge-patch+json"
                 await self._api.request("PATCH", path, body=body, content_type=kind)
             else:
-                await self._api.request("POST", self._maps, body=body)
+                await self._api.request("POST", maps, body=body)
         except ApiError as err:
             if err.status not in (CONFLICT, NOT_FOUND):
                 raise

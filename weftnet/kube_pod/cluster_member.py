@@ -78,6 +78,10 @@ class ClusterMember:
         """Return the warnings that are worth an Event."""
         return self._event_filter.select(warnings(await self._observe(0)))
 
+    def has_key(self) -> bool:
+        """Return whether this peer has a host key."""
+        return self._mesh.node.roster is not None
+
     def has_ring(self) -> bool:
         """Return whether the node has a ring, or needs none."""
         return self._ipam is None or self._ipam.has_ring

@@ -6,6 +6,7 @@ Only such a node imports this module, so other nodes spend no memory on the code
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 from collections.abc import Iterator
 from functools import partial
@@ -31,8 +32,10 @@ from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.password import GENERATOR
 from weftnet.ipam.service import Guard
 from weftnet.ipam.status import IpamStatus, WaitReason
+from weftnet.kube_api.nodes import FOR_PASSWORD, NO_KEY
 from weftnet.kube_pod.addressing.service import AnnotatedPods
 from weftnet.kube_pod.host_keys import SETTING, ClusterKeys
+from weftnet.kube_pod.key_choice import choose_keys
 from weftnet.kube_pod.node_gate import NodeGate
 from weftnet.kube_pod.policy import PolicyPart
 from weftnet.kube_pod.service import KubeService
@@ -46,6 +49,7 @@ from weftnet.state.store import StateStore
 
 if TYPE_CHECKING:
     from weftnet.api.app import Services
+    from weftnet.control.daemon import MakeControl
 
 #: The advice about a Node that does not respond.
 _LOST_NODE: Final = (
@@ -55,7 +59,8 @@ _LOST_NODE: Final = (
 #: Remedies that replace the usual ones: a pod has no command line, and its peers are the Nodes.
 _REMEDIES: Final = {
     WarningCode.NO_PASSWORD: (
-        "set WEFT_HOST_KEYS=1 or create the Secret weave-passwd, and restart the DaemonSet"
+        "to encrypt, run 'kubectl -n kube-system set env daemonset/weave-net -c weave "
+        "WEFT_HOST_KEYS=1 WEFT_NO_PASSWORD=0'"
     ),
     WarningCode.PASSWORD_MISMATCH: "give all nodes the same password, by the Secret weave-passwd",
     WarningCode.OLD_PASSWORD: (
@@ -124,12 +129,30 @@ class KubeControl(Control):
 
     remedies = PodRemedies()
 
-    def __init__(self, options: ControlOptions, resources: contextlib.ExitStack) -> None:
+    @classmethod
+    def prepare(cls, options: ControlOptions) -> MakeControl:
+        """Ask the cluster about the stored state and about keys; return what makes the node.
+
+        This blocks, and starts event loops. Raises WeftError.
+        """
         settings = KubeSettings.of(os.environ, options)
+        guard = StateGuard(options, settings)
+        return partial(cls, settings, guard, has_keys=choose_keys(options, settings))
+
+    def __init__(
+        self,
+        settings: KubeSettings,
+        guard: StateGuard,
+        options: ControlOptions,
+        resources: contextlib.ExitStack,
+        *,
+        has_keys: bool,
+    ) -> None:
         self._networks = settings.networks
-        self._guard = StateGuard(options, settings)
+        self._guard = guard
         copy = Path(f"{options.control_socket}.passwords")
         self._stored = StoredSettings(os.environ, copy, has_keys=options.host_keys)
+        options = dataclasses.replace(options, host_keys=has_keys)
         super().__init__(options, resources)
         mesh, host = self.mesh, self.host
         mesh.node.describe(node=settings.node[:253])
@@ -145,7 +168,7 @@ class KubeControl(Control):
             self.bridge_mtu,
             self.observe,
             self._store,
-            host_key=str if keys is None else keys.annotation,
+            host_key=self._without_key if keys is None else keys.annotation,
             denials_key=self._denials_key,
         )
         if keys is not None:
@@ -183,6 +206,13 @@ class KubeControl(Control):
                 KeyFiles(options.db_prefix).remove()
             store.set_or_defer(SETTING, None)
         return None
+
+    def _without_key(self) -> str:
+        """Return the annotation by which the node gives its key up; "" unless it was told to."""
+        own = self.mesh.node.options
+        if own.password is not None:
+            return f"{own.name} {NO_KEY} {FOR_PASSWORD}"
+        return f"{own.name} {NO_KEY}" if self.options.no_password else ""
 
     def parts(self, api: ControlPart) -> list[ControlPart]:
         """List the tasks that every node has, followed by those for Kubernetes."""

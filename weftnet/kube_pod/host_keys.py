@@ -342,7 +342,7 @@ class ClusterKeys:
             found.append(NodeWarning(WarningCode.KEY_REFUSED, text, remedy))
         if self._is_unconfined:
             text = f"the pod of each Node may replace the annotation {HOST_KEY} of every other Node"
-            remedy = "apply host-keys.yaml, which needs Kubernetes 1.30"
+            remedy = "apply the manifest or the chart again, on Kubernetes 1.30 or newer"
             found.append(NodeWarning(WarningCode.HOST_KEYS_UNCONFINED, text, remedy))
         return found
 

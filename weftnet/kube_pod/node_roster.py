@@ -6,8 +6,8 @@ host as ``PEER-NAME KEY``, with the public key in hex.
 
 A *locked* node accepts no peer without a listed key. A node locks itself once every router has had
 a key for ``SETTLE_S``. It is unlocked again only if some Node lists ``PEER-NAME none``, which means
-that this Node's pod was configured to give up its key. A Node that merely lacks a key, for example
-because a setting was forgotten, unlocks nothing and cannot join.
+that this Node's pod was configured to give up its key. If it did so for a password, peers without
+a key need that password. A Node that merely lacks a key unlocks nothing and cannot join.
 
 Each Node's annotation also says whether its node is locked. A new node begins locked, and adopts
 the cluster's state from its first list of Nodes.
@@ -27,7 +27,7 @@ import msgspec
 
 from weftnet.base.names import PeerName
 from weftnet.crypto.host_key import KEY_LEN, PrivateKey, fingerprint
-from weftnet.kube_api.nodes import NO_KEY
+from weftnet.kube_api.nodes import FOR_PASSWORD, NO_KEY, gives_up_key
 from weftnet.mesh.connection.key_handshake import Keyless
 
 #: How long all routers must have had keys before a node locks. The delay gives hosts outside the
@@ -108,7 +108,8 @@ class NodeRoster:
     def cached(self) -> Cached:
         """The record to store."""
         listed = {source: str(each) for source, each in self.listed.items()}
-        listed |= dict.fromkeys(self.given_up, f"- {NO_KEY}")
+        without = f"- {NO_KEY}" if self._was_open else f"- {NO_KEY} {FOR_PASSWORD}"
+        listed |= dict.fromkeys(self.given_up, without)
         revoked = tuple((source, str(each)) for source, each in self.former.values())
         return Cached(self.lock, self._was_open, listed, revoked)
 
@@ -124,9 +125,9 @@ class NodeRoster:
             self.former.pop(found.name, None)
             if (said := text.split()[2:]) and not source.startswith(OUTSIDE):
                 self._locks[source] = said[0]
-        elif text.split()[1:2] == [NO_KEY] and not source.startswith(OUTSIDE):
+        elif gives_up_key(text) and not source.startswith(OUTSIDE):
             self.given_up.add(source)
-            self.lock, self._was_open = Lock.UNLOCKED, True
+            self.lock, self._was_open = Lock.UNLOCKED, text.split()[2:] != [FOR_PASSWORD]
 
     def returned(self, name: PeerName) -> None:
         """End the revocation of a name that a Node has again, with or without a key."""

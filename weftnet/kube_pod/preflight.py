@@ -123,7 +123,7 @@ class Preflight:
         if found := service_overlap(ranges, os.environ):
             return found.sentence()
         running = await read_report(options.http_addr)
-        was_encrypted = running is not None and running.router.encryption
+        was_encrypted = running is not None and running.router.encryption and not running.members
         try:
             await run_in_thread(self._files.check)
             check_password(options, self._password, was_encrypted=was_encrypted)

@@ -410,8 +410,11 @@ class PodReadiness:
         # no others, since nobody dials it.
         is_refused = mesh.password_mismatches > 0
         # If we have a password, a peer that refuses it counts as reached. Setting or changing the
-        # password splits the network until the update has reached all nodes.
-        self._has_joined = (is_refused and mesh.options.password is not None) or any(
+        # password splits the network until the update has reached all nodes. So does a password
+        # that replaces host keys.
+        own, nodes = self._cluster.node_cache.own, self._cluster.nodes.values()
+        leaves_keys = own is not None and own.gave_up_key and any(each.has_key for each in nodes)
+        self._has_joined = ((is_refused or leaves_keys) and bool(mesh.options.password)) or any(
             each.state == "established" for each in mesh.connections()
         )
         if self._has_joined:

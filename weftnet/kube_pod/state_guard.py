@@ -19,7 +19,6 @@ import shutil
 import signal
 import tempfile
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
@@ -52,6 +51,7 @@ from weftnet.options.node import ControlOptions
 from weftnet.policy.domains import journal
 from weftnet.policy.knowledge import snapshot
 from weftnet.state.file import wal_path
+from weftnet.state.key_files import KeyFiles
 from weftnet.state.password_record import PasswordRecord
 from weftnet.state.store import StateStore, state_path
 
@@ -74,7 +74,7 @@ class _Record(msgspec.Struct, frozen=True):
 
 
 class StateGuard:
-    """The guard of one state. The constructor blocks, and has to run before the state is opened.
+    """The guard of one state. Construct it before the state is opened, outside an event loop.
 
     Raises:
         ConfigError, PlatformError: a foreign state cannot be set aside.
@@ -92,14 +92,7 @@ class StateGuard:
         self._event = ""
         self._confirmed = anyio.Event()
         if self._record is not None:
-            with ThreadPoolExecutor(1) as pool:  # this thread's event loop is blocked by this call
-                try:
-                    check = pool.submit(self._check_at_start, self._record)
-                except RuntimeError as err:  # no free process ID; run() asks the API server
-                    self._problem = str(err)
-                    self._suspicion = self._record.foreign or self._suspect(self._record)
-                else:
-                    check.result()
+            self._check_at_start(self._record)
 
     @property
     def is_suspicious(self) -> bool:
@@ -137,11 +130,8 @@ class StateGuard:
             while read_authorities(self._api.server) == known:  # noqa: ASYNC110  polls a file
                 await anyio.sleep(_POLL_S)
 
-    def _suspect(self, record: _Record) -> str:
-        return record.owner.suspicion(self._settings.node, read_authorities(self._api.server))
-
     def _check_at_start(self, record: _Record) -> None:
-        suspicion = self._suspect(record)
+        suspicion = record.owner.suspicion(self._settings.node, read_authorities(self._api.server))
         timeout_s = _SUSPICIOUS_START_S if suspicion else _START_S
         result = None if record.foreign else anyio.run(self._ask, record.owner, timeout_s)
         if foreign := record.foreign if result is None else result.foreign:
@@ -211,7 +201,8 @@ def set_aside(options: ControlOptions, networks: Path) -> Path:
     state = state_path(options.db_prefix)
     directory = state.parent
     names = (*install.RECORDS, snapshot.FILE, journal.FILE, addressing.FILE)
-    files = [directory / name for name in names] + [PasswordRecord(options.db_prefix).path]
+    files = [directory / name for name in names]
+    files += PasswordRecord(options.db_prefix).path, KeyFiles(options.db_prefix).key
     # If Weave Net has run here meanwhile, the bridge and the network list serve its pods, and stay.
     if not at_default_paths(HostFiles.of(options.host_root, options.proc_path)):
         _clear_host(options.bridge)

@@ -48,10 +48,10 @@ _PROBE: Final = "WEFT_SECRET_PROBE"
 _GONE: Final = "the Secret with the password is gone, or has no keys"
 _FIRST_PASSWORD: Final = NodeWarning(
     WarningCode.SECRET_NOT_APPLIED,
-    "the Secret weave-passwd has a password, but this node started without one and does not "
-    "encrypt; a node that restarts will not connect to it",
-    "turn encryption on with 'kubectl -n kube-system delete pods -l name=weave-net', or delete "
-    "the Secret",
+    "the Secret weave-passwd has a password, but this node started without one; a node that "
+    "restarts will use it, and will not connect to this one",
+    "change to the password with 'kubectl -n kube-system delete pods -l name=weave-net', or "
+    "delete the Secret",
 )
 
 log = logging.getLogger(__name__)
@@ -96,7 +96,7 @@ class StoredSettings:
     The constructor puts the current passwords into ``environ``. The file ``copy`` passes changed
     passwords on to a restarted control process, which may find the Secret gone. The file is
     encrypted, and only this run of the container and its spare container have the key. If
-    ``has_keys`` is true, the node uses host keys, and encrypts without the Secret.
+    ``has_keys`` is true, WEFT_HOST_KEYS is set, so the next pod needs no Secret.
     """
 
     def __init__(

@@ -343,8 +343,8 @@ class MembershipOptions(MeshSettings, PeerOptions, NodeOptions):
         pod_term="WEFT_NO_PASSWORD",
         chart=Chart(
             "encryption.disabled",
-            "Start without a password. Traffic is then unencrypted, unless host keys are on. Set "
-            "this once to turn encryption off on nodes that have had a password or host keys.",
+            "Run unencrypted, on the kernel's fast path. A cluster that has a password or host "
+            "keys gives them up.",
         ),
     )
     no_host_keys: bool = _security(
@@ -363,13 +363,15 @@ class MembershipOptions(MeshSettings, PeerOptions, NodeOptions):
     host_keys: bool = _security(
         "--host-keys",
         False,
-        "With --kubernetes: encrypt all traffic, with a key for each Node and without a Secret. "
-        "Outside Kubernetes, weft invite turns host keys on.",
+        "With --kubernetes: change a running cluster to host keys, which a new cluster has by "
+        "default. They stay until --no-password or a password replaces them. Outside Kubernetes, "
+        "weft invite turns host keys on.",
         pod="WEFT_HOST_KEYS",
         pod_term="WEFT_HOST_KEYS",
         chart=Chart(
             "encryption.hostKeys",
-            "Encrypt all traffic, with a key for each Node and without a Secret.",
+            "Change a running cluster to host keys, which a new cluster has by default. Setting "
+            "this back to false does not turn them off.",
         ),
     )
     old_password_file: Path | None = _security(

@@ -38,10 +38,10 @@ encryption:
   # While the password changes, the one that is accepted as well.
   oldPassword: ""
   # Begin encryption, generated from weftnet/options by `make reference`.
-  # Start without a password. Traffic is then unencrypted, unless host keys are on. Set this once to turn encryption off on
-  # nodes that have had a password or host keys.
+  # Run unencrypted, on the kernel's fast path. A cluster that has a password or host keys gives them up.
   disabled: false
-  # Encrypt all traffic, with a key for each Node and without a Secret.
+  # Change a running cluster to host keys, which a new cluster has by default. Setting this back to false does not turn them
+  # off.
   hostKeys: false
   # End of generated part.
 

@@ -63,21 +63,21 @@ def admit(shop: Shop, app: str) -> None:
 
 
 @pytest.mark.daily
-@pytest.mark.parametrize(("fault", "keys"), [("full", "0"), ("read-only", "1")])
+@pytest.mark.parametrize(("fault", "is_open"), [("full", "1"), ("read-only", "0")])
 async def test_running_pods_keep_traffic_and_policies(
-    tmp_path: Path, fault: str, keys: str
+    tmp_path: Path, fault: str, is_open: str
 ) -> None:
     stage, lift = FAULTS[fault]
     async with Lab(3, containers=0) as lab:
         first, second, spare = lab.hosts
         with Cluster(lab, tmp_path) as cluster, closing(Shop(cluster)) as shop:
-            node = LabNodeOnSmallDisk(cluster, second, WEFT_HOST_KEYS=keys)
+            node = LabNodeOnSmallDisk(cluster, second, WEFT_NO_PASSWORD=is_open)
             await node.on_disk(MOUNT)
             await node.init()
             admit(shop, "web")
             for host in (first, second):
                 cluster.join(host)
-            cluster.start(first, WEFT_HOST_KEYS=keys)
+            cluster.start(first, WEFT_NO_PASSWORD=is_open)
             node.start()
             for host in (first, second):
                 await cluster.serving(host)
@@ -146,7 +146,7 @@ async def test_host_keys_are_enabled_on_a_read_only_disk(tmp_path: Path) -> None
     async with Lab(1, containers=0) as lab:
         (host,) = lab.hosts
         with Cluster(lab, tmp_path) as cluster:
-            node = LabNodeOnSmallDisk(cluster, host)
+            node = LabNodeOnSmallDisk(cluster, host, WEFT_NO_PASSWORD="1")
             await node.on_disk(MOUNT)
             cluster.join(host)
             node.start()

@@ -6,11 +6,13 @@ import json
 import re
 import shutil
 
+import pytest
+
 from tests.cluster.server import CONFIG_MAPS
 from tests.netns.encryption.test_host_keys import roles, until_keyed, until_warned, weft
 from tests.netns.kube import Cluster
 from tests.netns.kubernetes.nodes import NodePod, connected
-from tests.netns.support import netns
+from tests.netns.support import PASSWORD, netns
 from tests.waiting import until
 from weftnet.kube_api.nodes import HOST_KEY, PEER
 from weftnet.kube_pod.host_keys import OUTSIDE_HOSTS
@@ -20,6 +22,7 @@ from weftnet.lab.lab import Lab
 pytestmark = netns()
 
 KEYS = {"WEFT_HOST_KEYS": "1"}
+OPEN = {"WEFT_NO_PASSWORD": "1"}
 
 
 def write_kubeconfig(cluster: Cluster, host: Host) -> str:
@@ -48,11 +51,12 @@ async def test_nodes_and_listed_hosts_are_the_members(tmp_path):
         with Cluster(lab, tmp_path) as cluster:
             for host in (first, second):
                 cluster.join(host)
-                cluster.start(host, **KEYS)
+                cluster.start(host)
             await cluster.serving(first)
             await cluster.serving(second)
             await connected(first, second)
             await until_keyed(first, second)
+            await until_locked(first, second)
             assert "Encryption: enabled" in await first.weft_status()
             assert "'kubectl delete node' revokes" in (await weft(first, "invite")).stderr
 
@@ -76,7 +80,7 @@ async def test_nodes_and_listed_hosts_are_the_members(tmp_path):
             await until(lambda: "host revoked" in first.weft.stderr())
             cluster.api.refuses = 503
             await first.stop_weft()
-            cluster.start(first, **KEYS)
+            cluster.start(first)
             await until(lambda: "connection established" in first.weft.stderr())
             await second.connect(first.address)
             await until_warned(first, f"its Node {second.name} was deleted")
@@ -94,13 +98,13 @@ async def test_a_new_node_of_a_locked_cluster_is_locked_next_to_a_router_without
         first, new, keyless = lab.hosts
         with Cluster(lab, tmp_path) as cluster:
             cluster.join(first)
-            cluster.start(first, **KEYS)
+            cluster.start(first)
             await cluster.serving(first)
             cluster.join(keyless)
-            cluster.start(keyless)
+            cluster.start(keyless, **OPEN)
             await until(lambda: cluster.api.annotation(keyless.name, PEER), "it has a router")
             cluster.join(new)
-            cluster.start(new, **KEYS)
+            cluster.start(new)
             await until(lambda: "node ready" in new.weft.stderr(), "the new node runs")
             await until_warned(new, f"no connection with {keyless.address}: the peer has no host")
             await until(lambda: cluster.api.annotation(new.name, HOST_KEY), "it lists its key")
@@ -108,7 +112,54 @@ async def test_a_new_node_of_a_locked_cluster_is_locked_next_to_a_router_without
             assert "state=unlocked" not in new.weft.stderr()
 
 
-async def test_the_variable_is_set_and_taken_back_node_by_node(tmp_path, short_timers):
+async def reinstall(cluster: Cluster, host: Host) -> None:
+    """Leave nothing of the node on its host."""
+    await cluster.kill(host)
+    await host.run("sh", "-ec", "ip link delete weave; nft flush ruleset")
+    for each in host.run_path.iterdir():
+        shutil.rmtree(each) if each.is_dir() else each.unlink()
+
+
+@pytest.mark.parametrize("has_keys", [True, False])
+async def test_a_node_without_state_follows_its_cluster(tmp_path, has_keys):
+    async with Lab(2, containers=0) as lab:
+        first, second = lab.hosts
+        with Cluster(lab, tmp_path) as cluster:
+
+            async def encrypts(host: Host) -> bool:
+                await until(lambda: "node ready" in host.weft.stderr(), "the node runs")
+                return (await host.report())["Router"]["Encryption"]
+
+            cluster.join(first)
+            cluster.start(first, **({} if has_keys else OPEN))
+            await cluster.serving(first)
+
+            # Without the API server, the node does not guess.
+            cluster.api.refuses = 503
+            cluster.join(second)
+            await NodePod(cluster, second, "new", {}).unready("(503)")
+            assert not (second.run_path / "weft-data.db").exists()
+            cluster.api.refuses = 0
+            await connected(first, second)
+            assert await encrypts(second) is has_keys
+
+            await reinstall(cluster, second)
+            cluster.start(second)
+            await cluster.serving(second)
+            await connected(first, second)
+            assert (await encrypts(first), await encrypts(second)) == (has_keys, has_keys)
+
+            # When every Node has been replaced, only the ConfigMap knows the mode.
+            await cluster.kill(first)
+            await reinstall(cluster, second)
+            for host in lab.hosts:
+                cluster.api.delete_node(host.name)
+            cluster.join(second, uid="again")
+            cluster.start(second)
+            assert await encrypts(second) is has_keys
+
+
+async def test_only_the_operator_changes_the_mode_of_a_running_cluster(tmp_path, short_timers):
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts
         with Cluster(lab, tmp_path) as cluster:
@@ -124,21 +175,43 @@ async def test_the_variable_is_set_and_taken_back_node_by_node(tmp_path, short_t
 
             for host in lab.hosts:
                 cluster.join(host)
-                await update(host, "open")
+            await update(first, "open", **OPEN)
+            await update(second, "open")
+            await update(first, "unset")
+            assert not list(first.run_path.parent.glob("*/weft-host.key"))
+
             await update(first, "keys", **KEYS)
             await until_warned(first, f"until these have one: {second.name}")
             await connected(first, second)
-            await update(second, "keys", **KEYS)
+            await update(second, "follows")
             await until_keyed(first, second)
             await until_locked(first, second)
             await until_warned(first, f"may replace the annotation {HOST_KEY}")
 
-            forgotten = NodePod(cluster, first, "forgotten", {})
-            await forgotten.unready("has had host keys")
-            await forgotten.delete()
-            await update(first, "off", WEFT_NO_PASSWORD="1")
+            key = cluster.api.annotation(first.name, HOST_KEY).split()[1]
+            await update(first, "forgotten")
+            assert (await first.report())["Members"]["Locked"]
+            assert cluster.api.annotation(first.name, HOST_KEY).split()[1] == key
+
+            await update(first, "off", **OPEN)
             assert cluster.api.annotation(first.name, HOST_KEY) == f"{first.peer_name} none"
             await until_locked(second, locked=False)
-            await update(second, "off", WEFT_NO_PASSWORD="1")
+            await update(second, "off", **OPEN)
+            await update(first, "stays off")
             await connected(first, second)
-            assert not list(second.run_path.glob("weft-host.key"))
+            assert not list(first.run_path.parent.glob("*/weft-host.key"))
+
+
+async def test_a_password_replaces_the_keys_without_opening_the_network(tmp_path):
+    secret = {"weave-passwd": PASSWORD}
+    async with Lab(2, containers=0) as lab:
+        first, second = lab.hosts
+        with Cluster(lab, tmp_path) as cluster:
+            await cluster.start_all()
+            await second.stop_weft()
+            await NodePod(cluster, second, "password", secret).ready()
+            await until_warned(first, f"these Nodes gave theirs up: {second.name}")
+            assert (await first.report())["Router"]["Encryption"]
+            await first.stop_weft()
+            await NodePod(cluster, first, "password", secret).ready()
+            await connected(first, second)

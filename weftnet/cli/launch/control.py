@@ -10,7 +10,7 @@ import contextlib
 import logging
 import os
 import time
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING, Final
 
@@ -70,7 +70,7 @@ def _run_control(options: ControlOptions) -> None:
         from weftnet.control.membership.peers_file import with_peers_file
         from weftnet.control.option_checks import check_options
 
-        kind = _import_kind(options)
+        prepare = _import_kind(options)
     if not options.kubernetes:  # a pod needs no pinning, since the files of its image do not change
         pinned_files.pin(pinned_files.CONTROL)
     log_stacks_on_hang()
@@ -112,7 +112,7 @@ def _run_control(options: ControlOptions) -> None:
             plan=parse_plan(options.ipalloc_range6, options.ip_families),
         )
         options = replace(options, ipalloc_range=resolved)
-        anyio.run(run, options, kind, not_applied, backend_options={"use_uvloop": True})
+        anyio.run(run, options, prepare(options), not_applied, backend_options={"use_uvloop": True})
 
 
 @contextlib.contextmanager
@@ -137,18 +137,19 @@ def with_shared[Options: ControlOptions](options: Options, given: Container[str]
     return shared.applied(options, given, shared.read(KeyFiles(options.db_prefix).shared))
 
 
-def _import_kind(options: ControlOptions) -> MakeControl:
+def _import_kind(options: ControlOptions) -> Callable[[ControlOptions], MakeControl]:
+    """Import the node's kind; return the step that precedes the start of its event loop."""
     if options.kubernetes:
         from weftnet.kube_pod.control import KubeControl
 
-        return KubeControl
+        return KubeControl.prepare
     if options.members_kubeconfig is not None:
         from weftnet.kube_pod.outside import OutsideControl
 
-        return OutsideControl
+        return lambda _: OutsideControl
     from weftnet.control.control import Control
 
-    return Control
+    return lambda _: Control
 
 
 def _check_standby(options: ControlOptions) -> None:

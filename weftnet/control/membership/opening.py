@@ -42,7 +42,7 @@ from weftnet.state.password_record import LockRecord
 from weftnet.state.store import StateStore, state_path
 
 #: This setting repeats the records next to the state file, in case only that file is restored.
-_PROTECTED: Final = "protected"
+PROTECTED: Final = "protected"
 #: The values of that setting: strangers were kept out by keys or a password, or by a peers file.
 _BY_SECRET, _BY_ADDRESS = "", "address"
 
@@ -117,7 +117,7 @@ def open_mesh(
     save_bridge(store, options.bridge)
     save_installation(store, in_container=options.kubernetes or bool(options.host_root))
     protection = _BY_SECRET if keys or password.value else _BY_ADDRESS if is_listed else None
-    store.set_or_defer(_PROTECTED, protection)
+    store.set_or_defer(PROTECTED, protection)
     is_new = store.is_new and not options.kubernetes and protection != _BY_ADDRESS
     if options.no_password or is_locked or is_new:
         LockRecord(options.db_prefix).save(not options.no_password)
@@ -134,7 +134,7 @@ def _last_run(db_prefix: str) -> tuple[bool, str | None]:
     if not os.path.lexists(path) or is_weave_state(path):
         return False, None
     with StateStore.open(db_prefix) as store:
-        return not store.is_new, store.setting(_PROTECTED)
+        return not store.is_new, store.setting(PROTECTED)
 
 
 def open_members(

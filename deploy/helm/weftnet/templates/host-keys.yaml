@@ -1,6 +1,5 @@
 {{- include "weftnet.complete" . -}}
-{{- if .Values.encryption.hostKeys }}
-{{- if .Values.encryption.disabled }}
+{{- if and .Values.encryption.hostKeys .Values.encryption.disabled }}
 {{- fail "encryption.disabled cannot be combined with encryption.hostKeys" }}
 {{- end }}
 {{- if semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version }}
@@ -47,7 +46,7 @@ kind: ConfigMap
 metadata:
   name: weave-net-host-keys
   namespace: kube-system
-  annotations: # an uninstall or a forgotten value must not discard the keys
+  annotations: # an uninstall must not discard the keys
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
   labels:
@@ -91,4 +90,3 @@ subjects:
 - kind: ServiceAccount
   name: weave-net-outside
   namespace: kube-system
-{{- end }}
