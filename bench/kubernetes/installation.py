@@ -55,7 +55,7 @@ async def run() -> Figures:
         await cluster.install()
         ready_s = time.monotonic() - begun
         text = "from kubectl apply until three nodes are Ready, image present"
-        figures.put("apply_to_ready_s", ready_s, text, at_most(20, aim=8), "0.00 s")
+        figures.put("apply_to_ready_s", ready_s, text, at_most(12, aim=8), "0.00 s")
         servers = await web.start(cluster)
         await cluster.rolled_out()
         print("  pod starts", flush=True)
@@ -68,7 +68,7 @@ async def run() -> Figures:
             await cluster.kubectl("rollout", "restart", *DAEMON_SET)
             await cluster.rolled_out()
         text = "longest silence of a pod while the DaemonSet is updated"
-        figures.put("update_gap_ms", update.longest_s * 1e3, text, at_most(300), "0 ms")
+        figures.put("update_gap_ms", update.longest_s * 1e3, text, at_most(100), "0 ms")
         text = "pings that are lost meanwhile"
         figures.put("update_lost_pings", update.lost, text, at_most(None, aim=0), "0")
         print("  killed containers", flush=True)
@@ -90,7 +90,6 @@ async def _idle_and_saturated(figures: Figures) -> None:
     start_ms: Rounds = {"idle": [], "saturated": []}
     async with Cluster(2, pod_cgroups=True) as cluster:
         sender, node = cluster.nodes
-        await cluster.set_password()
         await cluster.install()
         servers = await web.start(cluster)
         await cluster.rolled_out()

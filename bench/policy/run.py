@@ -91,7 +91,7 @@ class _Bench:
         sender, receiver = self._lab.hosts
         for host in (sender, receiver):
             self._cluster.join(host)
-            self._cluster.start(host)
+            self._cluster.start(host, WEFT_NO_PASSWORD="1")
         fill(self._cluster, POD_COUNT)
         for host in (sender, receiver):
             await self._cluster.serving(host)
@@ -185,6 +185,6 @@ class _Bench:
         (host.run_path / FILE).unlink()
         await host.run("nft", "flush", "ruleset")
         begun = anyio.current_time()
-        self._cluster.start(host)
+        self._cluster.start(host, WEFT_NO_PASSWORD="1")
         await enforced(host, POLICY_COUNT)
         return anyio.current_time() - begun

@@ -1,5 +1,4 @@
-# Weftnet with a range, an MTU and a password of your own. Generate the password once, and keep it
-# out of version control: (umask 077; openssl rand -base64 32 | tr -d '\n' > weave-passwd)
+# Weftnet with an image, a range and an MTU of your own.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
@@ -13,8 +12,3 @@ configMapGenerator:
   literals:
   - IPALLOC_RANGE=10.48.0.0/12
   - WEAVE_MTU=1410
-secretGenerator:
-- name: weave-passwd
-  namespace: kube-system
-  files:
-  - weave-passwd

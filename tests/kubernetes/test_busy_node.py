@@ -22,7 +22,6 @@ pytestmark = [*netns(900), pytest.mark.daily, pytest.mark.alone]
 @pytest.fixture(scope="module")
 async def weighted(anyio_backend: object) -> AsyncIterator[Cluster]:
     async with Cluster(2, pod_cgroups=True) as cluster:
-        await cluster.set_password()
         yield cluster
 
 

@@ -50,7 +50,7 @@ async def check_tap_queues(first: KubeNode, second: KubeNode, servers: web.Web) 
 async def test_one_value_encrypts_a_running_cluster_and_a_deletion_revokes():
     async with Cluster(2) as cluster:
         first, second = cluster.nodes
-        await helm(cluster, "install", "weftnet", str(CHART))
+        await helm(cluster, "install", "weftnet", str(CHART), "--set=encryption.disabled=true")
         # unlike the pods, kubectl reads what it patches
         await cluster.kubectl(
             "create", "clusterrole", "get", "--verb=get", "--resource=nodes/status"

@@ -16,6 +16,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.anyio, pytest.mark.timeout(600)]
 
 MANIFEST = programs.MANIFEST.read_text(encoding="utf-8")
 ACCOUNT = "system:serviceaccount:kube-system:weave-net"
+SECRET = "secretGenerator: [{name: weave-passwd, namespace: kube-system, files: [weave-passwd]}]\n"
 
 
 async def test_every_field_is_known(cluster: Cluster) -> None:
@@ -58,7 +59,7 @@ async def test_the_account_may_do_what_it_needs(
 async def test_a_kustomization_of_ones_own(cluster: Cluster, tmp_path: Path) -> None:
     (kustomization,) = Page("operate/kubernetes.md").listings("yaml")
     (tmp_path / "weave-passwd").write_text("correct horse battery staple")
-    (tmp_path / "kustomization.yaml").write_text(kustomization)
+    (tmp_path / "kustomization.yaml").write_text(kustomization + SECRET)
     (tmp_path / "weftnet").symlink_to(ROOT)
     made = await cluster.kubectl(
         *("kustomize", "--load-restrictor=LoadRestrictionsNone", str(tmp_path))

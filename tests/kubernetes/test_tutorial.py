@@ -28,7 +28,7 @@ pytestmark = [pytest.mark.netns, pytest.mark.anyio, pytest.mark.timeout(900), py
 
 ENVIRONMENT = programs.environment() | {"KUBECONFIG": settings.KUBECONFIG}
 PAGE = Page("operate/helm.md", "Install or update")
-UPDATE, STATUS, ROLL_BACK = *PAGE.commands(1), *PAGE.commands(2)
+UPDATE, STATUS, ROLL_BACK = *PAGE.commands(), *PAGE.commands(1)
 #: The chart's default, and the page's value.
 REQUESTS = {"cpu": "100m", "memory": "150Mi"}
 STRATEGIES = ("surge", "replace", "onDelete")
@@ -80,7 +80,6 @@ async def taken_over(fresh: Cluster) -> Cluster:
 
     first.write("/run/helm/weftnet.yaml", PAGE.listings("yaml")[0])
     (first.host.run_path / "helm" / "deploy").symlink_to(ROOT / "deploy")
-    await helm(fresh, PAGE.commands()[0])
     (flags,) = re.findall(r"plain manifest,\*\* add `(.*?)`", PAGE.text)
     await helm(fresh, f"{UPDATE} {flags}; {STATUS}")
     await fresh.rolled_out()
@@ -90,7 +89,7 @@ async def taken_over(fresh: Cluster) -> Cluster:
 @needs_helm
 async def test_helm_takes_over_and_evicts_nobody_from_a_full_node(taken_over: Cluster) -> None:
     await until(
-        partial(is_encrypted, taken_over), "the nodes use the password", timeout_s=120, poll_s=1
+        partial(is_encrypted, taken_over), "the nodes keep their keys", timeout_s=120, poll_s=1
     )
     await until_placeholders_request(taken_over, REQUESTS)
     assert "deletionTimestamp" not in (await taken_over.get("pod/user"))["metadata"]

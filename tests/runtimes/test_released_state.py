@@ -199,26 +199,24 @@ async def test_a_host_whose_containers_run_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("commit", "keys"),
-    [
-        ("133686b", {}),
-        *((commit, {"WEFT_HOST_KEYS": "1"}) for commit in ("f00b6b06", "0ef93876", "7cba2079")),
-    ],
+    ("commit", "has_keys"),
+    [("133686b", False), ("f00b6b06", True), ("0ef93876", True), ("7cba2079", True)],
 )
 async def test_a_pod_after_a_reboot_without_the_api_server(
-    commit: str, keys: dict[str, str], tmp_path: Path
+    commit: str, has_keys: bool, tmp_path: Path
 ) -> None:
     async with Lab(1, containers=0) as lab:
         (host,) = lab.hosts
         restore(f"{commit}/pod", host.run_path)
         with Cluster(lab, tmp_path) as cluster:
             pass
-        cluster.start(host, IPALLOC_RANGE6=PREFIX, **keys)
+        cluster.start(host, IPALLOC_RANGE6=PREFIX)
         await expect(host, on_bridges, {"weave 10.32.0.1/12", "weave fd00:32::a20:1/108"})
         await expect(host, allocated, {"10.32.0.1/12"})
         # each test's API server has a new CA, which differs from the stored one
         warnings = {each["Code"] for each in (await host.report())["WarningDetails"]}
         assert "state-unconfirmed" in warnings
+        assert bool((await host.report()).get("Members")) is has_keys
         for source, verdict in (
             ("shop/web", "allowed"),
             ("198.51.100.1", "allowed"),

@@ -34,13 +34,13 @@ FOCUS = {
     "netpol": r"\[sig-network\] Netpol",
     "dualstack": r"\[sig-network\].*IPv6DualStack",
 }
-#: Each suite with the families of its cluster.
+#: Each suite with the mode and the families of its cluster.
 RUNS = [
-    ("network", "ipv4"),
-    ("netpol", "ipv4"),
-    ("dualstack", "both"),
-    ("conformance", "ipv6"),
-    ("netpol", "ipv6"),
+    ("network", "keys", "ipv4"),
+    ("netpol", "keys", "ipv4"),
+    ("dualstack", "keys", "both"),
+    ("conformance", "keys", "ipv6"),
+    ("netpol", "unencrypted", "ipv6"),
 ]
 #: docs/internals/testing.md has the reasons.
 LEFT_OUT = "SCTPConnectivity"
@@ -59,11 +59,20 @@ NAMES = {
 
 
 @pytest.fixture
-async def cluster(anyio_backend: object, tmp_path: Path, families: str) -> AsyncIterator[Cluster]:
+def mode() -> str:
+    return "keys"
+
+
+@pytest.fixture
+async def cluster(
+    anyio_backend: object, tmp_path: Path, mode: str, families: str
+) -> AsyncIterator[Cluster]:
     REPORTS.mkdir(exist_ok=True)
     archive = images.write(tmp_path)
     async with Cluster(2, [programs.IMAGE, archive], families) as running:
         archive.unlink()
+        if mode == "unencrypted":
+            await running.choose_no_encryption()
         await running.install()
         address = settings.DNS[running.families[0]]
         await running.apply(DNS.replace(settings.DNS[Family.IPV4], f'"{address}"'))
@@ -83,7 +92,7 @@ async def run_suite(cluster: Cluster, name: str, *argv: str) -> int:
     return done.returncode
 
 
-@pytest.mark.parametrize(("suite", "families"), RUNS)
+@pytest.mark.parametrize(("suite", "mode", "families"), RUNS)
 async def test_kubernetes(cluster: Cluster, suite: str, families: str) -> None:
     report = REPORTS / f"{suite}-{families}.xml"
     report.unlink(missing_ok=True)

@@ -15,7 +15,6 @@ the lab ends.
 from __future__ import annotations
 
 import json
-import secrets
 import subprocess
 import time
 from collections.abc import Mapping, Sequence
@@ -276,14 +275,14 @@ class Cluster:
         """
         return await self.kubectl("apply", "--filename=-", stdin=manifest)
 
-    async def set_password(self) -> None:
-        """Create the Secret that turns on Weftnet's encryption, with a random password.
+    async def choose_no_encryption(self) -> None:
+        """Make the cluster that is installed next run unencrypted.
 
         Raises:
-            CommandError: the Secret exists.
+            CommandError: the ConfigMap of the settings exists.
         """
-        secret = ("secret", "generic", "weave-passwd", "--from-file=weave-passwd=/dev/stdin")
-        await self.kubectl("create", DAEMON_SET[0], *secret, stdin=secrets.token_hex(16))
+        setting = ("configmap", "weave-net-settings", "--from-literal=WEFT_NO_PASSWORD=1")
+        await self.kubectl("create", DAEMON_SET[0], *setting)
 
     async def install(self) -> None:
         """Apply Weftnet's manifest and wait until every node is Ready.

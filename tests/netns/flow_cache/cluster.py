@@ -33,7 +33,13 @@ async def clustered(directory: Path, *options: str) -> AsyncIterator[FlowLab]:
             cluster.api.collections[NAMESPACES].put({"metadata": {"name": "default"}})
             for host in lab.hosts:
                 cluster.join(host)
-                cluster.start(host, *options, POLICY_END_CONNECTIONS="1", IPALLOC_RANGE6=RANGE6)
+                cluster.start(
+                    host,
+                    *options,
+                    POLICY_END_CONNECTIONS="1",
+                    IPALLOC_RANGE6=RANGE6,
+                    WEFT_NO_PASSWORD="1",
+                )
             for host in lab.hosts:
                 await cluster.serving(host)
                 await host.wait_established(1)
