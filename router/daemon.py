@@ -26,6 +26,7 @@ from typing import Final
 import anyio
 
 from weftnet.base.errors import PlatformError, RemoteProtocolError, WeftError
+from weftnet.base.ip import Family
 from weftnet.base.late import Late
 from weftnet.base.log import kv, setup
 from weftnet.base.reconciler import Work, failing_tasks, keep_running
@@ -64,7 +65,7 @@ from weftnet.options.node import NO_THREADS, RouterOptions
 from weftnet.router.bridge_repair import open_port
 from weftnet.router.connections.connections import SleeveConnections
 from weftnet.router.connections.host_routes import watch_routes
-from weftnet.router.connections.underlay import overlay_mtu, uplinks
+from weftnet.router.connections.underlay import UnderlayPath, overlay_mtu, uplinks
 from weftnet.router.control_link import ControlLink
 from weftnet.router.control_state import ControlState
 from weftnet.router.datapath_events import DatapathEvents
@@ -209,6 +210,8 @@ class Router:
         self._is_shared = handover is not None
         self._started_s = time.monotonic()
         self._snapshot_applied = Trigger()
+        #: The underlay's MTU and the cipher for which the bridge's MTU was chosen.
+        self._mtu_basis = 0, Cipher.NONE
 
     async def run(self) -> Handover | None:
         """Forward frames until cancelled, replaced, or stopped by an unrecoverable error.
@@ -227,7 +230,6 @@ class Router:
                 await self._state.wait_for_snapshot()
                 tasks.start_soon(self._connections.run)
                 tasks.start_soon(keep_running, "drop expired routes", self._state.expire)
-                was_encrypted = self._table.flags.is_encrypted
                 self._running = running = self._running or await self._open()
                 succeed = partial(self._await_successor, running, tasks.cancel_scope)
                 tasks.start_soon(keep_running, "wait for a handover", succeed)
@@ -235,7 +237,7 @@ class Router:
                 async with running.forwarding(reopen):
                     tasks.start_soon(self._paths.run)
                     tasks.start_soon(self._connections.liveness.run)
-                    for name, task in self._watchers(running, was_encrypted=was_encrypted).items():
+                    for name, task in self._watchers(running).items():
                         tasks.start_soon(keep_running, name, task)
                     running.announce()
                     if handover is not None:
@@ -252,16 +254,14 @@ class Router:
                 if self._successor is not None:
                     await self._successor.stream.aclose()
 
-    def _watchers(self, running: Running, *, was_encrypted: bool) -> dict[str, Work]:
+    def _watchers(self, running: Running) -> dict[str, Work]:
         """Return the background tasks that run while the router forwards, by name."""
         follow_routes = partial(watch_routes, self._table, self._connections, self._paths)
-        watchers: dict[str, Work] = {
+        return {
             "adapt its datagrams to the host's routes": follow_routes,
             "drop departed peers": self._state.drop_unpinned,
+            "adapt the bridge's MTU": partial(self._follow_mtu, running),
         }
-        if not was_encrypted:
-            watchers["lower the MTU for encryption"] = partial(self._follow_encryption, running)
-        return watchers
 
     def _limit_floods(self, message: FloodUpdate) -> None:
         """Apply control's settings and receivers. Raises RemoteProtocolError for a bad table."""
@@ -330,12 +330,13 @@ class Router:
             emit=self._link.emit,
         )
 
-    async def _follow_encryption(self, running: Running) -> None:
-        """Lower the MTU by the cipher's overhead when a running network begins to use host keys."""
-        while not self._table.flags.is_encrypted:
-            await self._snapshot_applied.wait()
-        with suppress(PlatformError):  # BridgeRepair tries again, and reports the error.
-            await running.lower_mtu(await run_in_thread(self._mtu))
+    async def _follow_mtu(self, running: Running) -> None:
+        """Change the MTU when control reports another underlay, or encryption begins or ends."""
+        while True:
+            while self._mtu_basis == (self._table.flags.underlay_mtu, self._cipher()):
+                await self._snapshot_applied.wait()
+            with suppress(PlatformError):  # BridgeRepair tries again, and reports the error.
+                await running.set_mtu(await run_in_thread(self._mtu))
 
     def _router_only(self) -> str:
         """Return why the router must forward every frame itself; "" if the kernel may forward."""
@@ -487,12 +488,16 @@ class Router:
     def _desired_layout(self, mac: str, mtu: int) -> BridgeLayout:
         return BridgeLayout(self._settings.bridge, mac, mtu, self._settings.capture)
 
+    def _cipher(self) -> Cipher:
+        return Cipher.SECRETBOX if self._table.flags.is_encrypted else Cipher.NONE
+
     def _mtu(self) -> int:
+        self._mtu_basis = underlay_mtu, cipher = self._table.flags.underlay_mtu, self._cipher()
         if mtu := self._settings.parse_mtu():
             return mtu
-        paths = uplinks(self._settings.host, self._settings.bridge)
-        cipher = Cipher.SECRETBOX if self._table.flags.is_encrypted else Cipher.NONE
-        return overlay_mtu(paths, cipher)
+        if underlay_mtu:
+            return overlay_mtu([UnderlayPath(Family.IPV4, underlay_mtu)], cipher)
+        return overlay_mtu(uplinks(self._settings.host, self._settings.bridge), cipher)
 
 
 def _bridge_mac(name: bytes) -> str:

@@ -183,6 +183,7 @@ def handover_data(
         trusted=table.flags.trusted_subnets,
         revoked=table.revoked,
         mixed=table.flags.is_mixed,
+        underlay_mtu=table.flags.underlay_mtu,
     )
     macs = tuple((mac, names[peer]) for mac, peer, _ in entries if peer in names)
     floods = FloodTable(datapath).save_recent()

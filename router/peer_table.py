@@ -108,6 +108,8 @@ class SnapshotFlags(msgspec.Struct, frozen=True, kw_only=True):
     has_direct_paths: bool = False
     #: Control responds to :class:`~weftnet.contract.ipc.Leaving`.
     supports_drain: bool = False
+    #: The underlay's MTU as for IPv4; 0 if control does not know it.
+    underlay_mtu: int = 0
 
     @classmethod
     def of(cls, snapshot: Snapshot) -> Self:
@@ -120,6 +122,7 @@ class SnapshotFlags(msgspec.Struct, frozen=True, kw_only=True):
             fast_path_off_reason=snapshot.fast_path_off_reason,
             has_direct_paths=snapshot.paths,
             supports_drain=snapshot.drains,
+            underlay_mtu=snapshot.underlay_mtu,
         )
 
 

@@ -274,13 +274,13 @@ class Running:
             self.bridge.layout = msgspec.structs.replace(self.bridge.layout, mac=mac)
             self.bridge.request_check()
 
-    async def lower_mtu(self, mtu: int) -> None:
-        """Lower the bridge's MTU. Control then lowers the MTU of the containers.
+    async def set_mtu(self, mtu: int) -> None:
+        """Change the bridge's MTU. Control then changes the MTU of the containers.
 
         Raises:
             PlatformError: the kernel refused.
         """
-        if mtu >= self.bridge.layout.mtu:
+        if mtu == self.bridge.layout.mtu:
             return
         self.bridge.layout = layout = msgspec.structs.replace(self.bridge.layout, mtu=mtu)
         port_mtu = min(mtu, layout.port_mtu)
@@ -288,8 +288,10 @@ class Running:
         if isinstance(fast := self._fast.current, FastPath):
             fast.kernel.port_mtu = port_mtu
             fast.kernel.run_programs()
-        self.announce()
-        await run_in_thread(ensure_bridge, layout)
+        try:  # The bridge comes first, since no container gets a larger MTU than the bridge has.
+            await run_in_thread(ensure_bridge, layout)
+        finally:
+            self.announce()
 
     def announce(self) -> None:
         """Notify control and systemd that the router forwards."""

@@ -5,6 +5,9 @@ a host with IPv4 only. Peers are dialled over IPv4 first, and a network should n
 MTU just because its hosts also have IPv6. A neighbour that is reached over IPv6 then has a lower
 path MTU than the bridge, which containers learn by the usual path MTU discovery.
 
+On Kubernetes this guess is used only until control knows the routes to the other Nodes
+(:mod:`weftnet.kube_pod.underlay_mtu`).
+
 Ref: docs/protocol/packet-filter.md#mtu.
 """
 

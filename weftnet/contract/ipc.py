@@ -211,6 +211,8 @@ class Snapshot(msgspec.Struct, frozen=True, tag="snapshot"):
     - ``revoked``: the peers with which the router must exchange no frames, even if it has retained
       a connection, a path or a route to them.
     - ``mixed``: the network has host keys, but also has peers without encryption.
+    - ``underlay_mtu``: the MTU towards the other hosts, less 20 bytes if they are reached by IPv6.
+      0 if control does not know it.
     """
 
     seq: int
@@ -230,6 +232,7 @@ class Snapshot(msgspec.Struct, frozen=True, tag="snapshot"):
     trusted: tuple[str, ...] = ()
     revoked: frozenset[NameBytes] = frozenset()
     mixed: bool = False
+    underlay_mtu: int = 0
 
 
 class SnapshotDelta(msgspec.Struct, frozen=True, tag="delta"):

@@ -48,6 +48,7 @@ from weftnet.kube_pod.cluster_member import ClusterMember
 from weftnet.kube_pod.cni_files import CniFiles
 from weftnet.kube_pod.ring_change import RingChange
 from weftnet.kube_pod.settings import KubeSettings
+from weftnet.kube_pod.underlay_mtu import UnderlayMtu
 from weftnet.mesh.interface import Mesh
 from weftnet.options.node import ControlOptions
 from weftnet.options.variables import in_pod_terms
@@ -135,6 +136,8 @@ class KubeService:
         )
         self._readiness = PodReadiness(self._cluster, mesh.node, self._local_fault)
         self.node_cache = self._cluster.node_cache
+        publish = mesh.data_plane.set_underlay_mtu
+        self._underlay = UnderlayMtu(self.node_cache, options, store, publish)
         self._by_address: Groups[str] = Groups()
         self.node_cache.follow(self._node_changed)
 
@@ -142,6 +145,7 @@ class KubeService:
         """Serve until cancelled. No error of the API server or the host ends the service."""
         async with anyio.create_task_group() as tasks:
             tasks.start_soon(self._cluster.run)
+            tasks.start_soon(self._underlay.rounds.run)
             tasks.start_soon(keep_running, "report the pod's readiness", self._readiness.run)
             await keep_running("begin to serve pods", self._setup.run)
             await Reconciler("check CNI files and routes", self._check, interval_s=_POLL_S).run()
@@ -278,7 +282,8 @@ class KubeService:
             yield NodeWarning(
                 WarningCode.POD_MTU_REDUCED,
                 f"new pods get the MTU {mtu} of the node {narrowest[1]}, not {self._mtu()}",
-                "WEAVE_MTU sets one for all",
+                "on that Node, 'ip route get' with the address of another Node shows the interface "
+                "with the smaller MTU; WEAVE_MTU sets one for all",
             )
 
     def _cluster_warnings(self) -> Iterator[NodeWarning]:

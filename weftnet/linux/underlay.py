@@ -31,6 +31,7 @@ _UNSTABLE: Final = (
     uapi.IFA_F_TEMPORARY | uapi.IFA_F_DADFAILED | uapi.IFA_F_DEPRECATED | uapi.IFA_F_TENTATIVE
 )
 _LAST_RANK: Final = 4
+_LOOPBACK: Final = 1
 #: Kinds of interfaces whose addresses are usually gateways for containers, or belong to Services.
 _INWARD: Final = ("bridge", "dummy")
 #: Kinds of bridge ports that lead to containers, virtual machines or the overlay, but not to a LAN.
@@ -131,6 +132,19 @@ def _uplinks() -> set[int]:
         with suppress(NetlinkError):
             found.add(route(address).interface)
     return found
+
+
+def interfaces_to(targets: Collection[str], source: str, own: str, bridge: str) -> list[Link]:
+    """Return the interfaces of the routes to other hosts; without any, that of the address ``own``.
+
+    ``source`` is the routes' source address, or "". Loopback and the overlay's own ``bridge`` do
+    not count. This call blocks, and may raise NetlinkError.
+    """
+    with RouteSocket() as netlink:
+        ignored = {0, _LOOPBACK, index_of(bridge)}
+        if not (found := {_interface_to(each, source) for each in targets} - ignored):
+            found = {each.index for each in list_addresses(netlink) if str(each.address.ip) == own}
+        return [link for index in found - ignored if (link := find_link_of(netlink, index))]
 
 
 def is_recursive(bridge: str, addr: str, source: str = "") -> bool:

@@ -123,14 +123,18 @@ async def test_a_node_is_replaced(tmp_path: Path, pods: list[Pod]) -> None:
             reach([pods[1]], [add(cluster, third, pods[3])])
 
 
+@pytest.mark.usefixtures("short_timers")
 async def test_pods_get_the_smallest_mtu_of_the_cluster(tmp_path: Path, pods: list[Pod]) -> None:
+    """The interface wg0 counts only while it leads to a Node."""
     async with Lab(2) as lab:
         first, second = lab.hosts
         second.set_underlay_mtu(1400)
+        second.ip("link add wg0 mtu 1380 up type veth peer name far", "link set far up")
+        second.ip("addr add 172.30.0.2/24 dev wg0")
         with Cluster(lab, tmp_path) as cluster:
             for host in (second, first):
                 cluster.join(host)
-                cluster.start(host)
+                cluster.start(host, "--host=")
                 await cluster.serving(host)
                 await until(
                     lambda host=host: bool(cluster.api.annotation(host.name, "weft/mtu")),
@@ -140,6 +144,23 @@ async def test_pods_get_the_smallest_mtu_of_the_cluster(tmp_path: Path, pods: li
             assert first.mtu("weave") == 1438
             add(cluster, first, pods[0])
             assert "mtu 1338 " in pods[0].run("ip", "link", "show", "eth0")
+
+            async def is_reduced_to(mtu: int) -> bool:
+                return f"MTU {mtu} of the node {second.name}" in await first.weft_status()
+
+            cluster.api.add_node("remote", "172.30.0.3")
+            await until(lambda: is_reduced_to(1318), "wg0 counts", poll_s=0.2)
+            assert second.mtu("weave") == 1318
+            second.ip(f"route add 172.30.0.3 dev {second.uplink}")
+            await until(lambda: is_reduced_to(1338), "wg0 counts no more", poll_s=0.2)
+            pods[0].run("ping", "-c1", "-w20", "-Mdo", "-s1310", add(cluster, second, pods[1]))
+
+            await cluster.kill(second)
+            second.ip("link set weave mtu 1500")
+            cluster.api.refuses = 503
+            cluster.start(second, "--host=")
+            await until(lambda: second.mtu("weave") != 1500, "the router sets up the bridge")
+            assert second.mtu("weave") == 1338, "the MTU is known without the list of Nodes"
 
 
 @pytest.mark.daily

@@ -102,6 +102,11 @@ class DataPlane:
         """Set the peers whose frames the router must drop, from the next snapshot on."""
         self._links.roster_changed(peers)
 
+    def set_underlay_mtu(self, mtu: int) -> None:
+        """Set the MTU from which the router derives the bridge's; 0 lets the router guess it."""
+        self._links.underlay_mtu = mtu
+        self._dirty.set()
+
     def passwords_changed(self) -> None:
         """Update the router's state after a change of the node's passwords."""
         self._links.passwords_changed()

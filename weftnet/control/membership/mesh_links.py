@@ -180,6 +180,7 @@ class MeshLinks:
         self._aborted: set[PeerName] = set()
         #: True while the router may still use the state from the previous control process.
         self.young = True
+        self.underlay_mtu = 0
         self._unicast: dict[PeerName, PeerName] = {}
         self._broadcast: dict[PeerName, frozenset[PeerName]] = {}
         self._last_resorts: set[PeerName] = set()
@@ -443,6 +444,7 @@ class MeshLinks:
             trusted=tuple(map(str, mesh.options.trusted_subnets)),
             revoked=self._revoked,
             mixed=mesh.may_encrypt and not mesh.must_encrypt,
+            underlay_mtu=self.underlay_mtu,
         )
 
     def _topology(self) -> _Topology:

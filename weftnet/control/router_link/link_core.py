@@ -345,7 +345,7 @@ class LinkCore:
 
 def _settings(state: Snapshot) -> tuple[object, ...]:
     """Return the fields that may change while control runs, but that a delta cannot express."""
-    return state.nick, state.is_encrypted, state.allows_unencrypted, state.mixed
+    return state.nick, state.is_encrypted, state.allows_unencrypted, state.mixed, state.underlay_mtu
 
 
 def without_keys(state: Snapshot) -> Snapshot:
