@@ -154,6 +154,10 @@ rules:
   resources: [configmaps]
   resourceNames: [weave-net-host-keys]
   verbs: [list, watch]
+- apiGroups: [apps] # a deleted pod waits for the next one only if the DaemonSet starts that at once
+  resources: [daemonsets]
+  resourceNames: [weave-net]
+  verbs: [get]
 - apiGroups: [""] # rules with domain names: the cluster's DNS servers
   resources: [services]
   verbs: [list, watch]
@@ -240,7 +244,7 @@ spec:
     spec:
       serviceAccountName: weave-net
       priorityClassName: "system-node-critical"
-      terminationGracePeriodSeconds: 60 # needed only while another pod takes over
+      terminationGracePeriodSeconds: 60 # a deleted pod waits up to half of it for the next pod
       hostNetwork: true
       dnsPolicy: Default # the cluster's DNS needs this network first
       nodeSelector:

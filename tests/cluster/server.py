@@ -124,6 +124,7 @@ class ApiServer:
         #: The pods of the DaemonSet, and the rights that an access review denies, as "get nodes".
         self.daemon_pods: list[Object] = []
         self.denied: set[str] = set()
+        self.daemon_set: Object | None = None
         #: Refuse all requests for Leases, as after the rollback to a release without that right.
         self.forbids_leases = False
         #: The source ports of all requests.
@@ -145,6 +146,7 @@ class ApiServer:
                 Route(_DEFINITIONS, self._watch_definition),
                 Route("/api/v1/nodes/{name}/status", self._patch_status, methods=["PATCH"]),
                 Route("/api/v1/namespaces/kube-system/pods", self._list_daemon_pods),
+                Route("/apis/apps/v1/namespaces/kube-system/daemonsets/weave-net", self._one_set),
                 Route(_REVIEWS, self._review_access, methods=["POST"]),
                 Route(CONFIG_MAPS, self._create_map, methods=["POST"]),
                 Route(f"{CONFIG_MAPS}/weave-net", self._one_map, methods=["GET", "PATCH"]),
@@ -460,6 +462,10 @@ class ApiServer:
         node = request.query_params.get("fieldSelector", "").partition("spec.nodeName=")[2]
         found = [pod for pod in self.daemon_pods if node in ("", pod["spec"]["nodeName"])]
         return await self._check(request) or JSONResponse({"items": found})
+
+    async def _one_set(self, request: Request) -> Response:
+        found = JSONResponse(self.daemon_set) if self.daemon_set else _status(404, "not found")
+        return await self._check(request) or found
 
     async def _review_access(self, request: Request) -> Response:
         asked = json.loads(await request.body())["spec"]["resourceAttributes"]

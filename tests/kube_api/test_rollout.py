@@ -1,4 +1,4 @@
-"""Tests of the gate that lets one Node of a rolling update go first.
+"""Tests of the gate that lets one Node of a rolling update go first, and of a deleted pod's wait.
 
 The update is from revision 1 to revision 2, on the Nodes a, b and c.
 """
@@ -6,6 +6,7 @@ The update is from revision 1 to revision 2, on the Nodes a, b and c.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import anyio
@@ -14,7 +15,7 @@ import pytest
 from tests.cluster.server import LEASES, ApiServer, listen
 from weftnet.kube_api.api import Api, Server
 from weftnet.kube_api.errors import ApiError
-from weftnet.kube_api.rollout import PATIENCE_S, Gate
+from weftnet.kube_api.rollout import PATIENCE_S, Gate, await_replacement
 
 pytestmark = pytest.mark.anyio
 
@@ -33,6 +34,17 @@ def pod(node: str, revision: int, **container: Any) -> dict[str, Any]:
     }
     status = {"containerStatuses": [{"ready": True, "state": {"running": {}}} | container]}
     return {"metadata": metadata, "spec": {"nodeName": node}, "status": status}
+
+
+def deleted(grace_s: int = 60, node: str = "a") -> dict[str, Any]:
+    found = pod(node, 1)
+    found["metadata"]["deletionGracePeriodSeconds"] = grace_s
+    return found
+
+
+def daemon_set(kind: str = "RollingUpdate", surge: object = "10%", **meta: str) -> dict[str, Any]:
+    strategy = {"type": kind, "rollingUpdate": {"maxSurge": surge}}
+    return {"metadata": meta, "spec": {"updateStrategy": strategy}}
 
 
 class Update:
@@ -151,3 +163,34 @@ async def test_an_error_is_no_consent(update: Update, monkeypatch: pytest.Monkey
     monkeypatch.setattr(update.server, "forbids_leases", True)
     with pytest.raises(ApiError, match="403"):
         await update.reason("b")
+
+
+#: The pods of the Node, the DaemonSet, and the seconds for which the pod keeps running.
+STOPS: dict[str, tuple[list[dict[str, Any]], dict[str, Any] | None, int]] = {
+    "the host shuts down": ([pod("a", 1, ready=False)], daemon_set(), 0),
+    "the API server hangs": ([deleted()], daemon_set(), 3),
+    "deleted by force": ([pod("a", 2, **PENDING)], daemon_set(), 0),
+    "uninstalled": ([deleted()], None, 0),
+    "uninstalled in the foreground": ([deleted()], daemon_set(deletionTimestamp="2026"), 0),
+    "onDelete": ([deleted()], daemon_set("OnDelete"), 0),
+    "replace": ([deleted()], daemon_set(surge=0), 0),
+    "replace, in per cent": ([deleted()], daemon_set(surge="0%"), 0),
+    "no pod is scheduled": ([deleted()], daemon_set(), 10),
+    "the image is not pulled": ([deleted(), pod("a", 2, **PENDING)], daemon_set(), 30),
+    "a short grace period": ([deleted(8), pod("a", 2, **PENDING)], daemon_set(), 4),
+    "the next pod crashes": ([deleted(), pod("a", 2, **FAILS)], daemon_set(), 0),
+    "the next pod is ready": ([deleted(), pod("a", 2)], daemon_set(), 0),
+}
+
+
+@pytest.mark.fake_clock
+@pytest.mark.parametrize("anyio_backend", [("asyncio", {"use_uvloop": False})])
+@pytest.mark.parametrize("name", STOPS)
+async def test_a_pod_waits_only_for_a_replacement(tmp_path: Path, name: str) -> None:
+    with ApiServer(tmp_path / "account", listen()) as server:
+        server.daemon_pods, server.daemon_set, wait_s = STOPS[name]
+        server.is_silent = name == "the API server hangs"
+        began = anyio.current_time()
+        await await_replacement(Api(Server.of(server.environ)), "a")
+        server.is_silent = False
+        assert wait_s - 0.1 < anyio.current_time() - began < wait_s + 2.5

@@ -35,6 +35,8 @@ async def test_every_field_is_known(cluster: Cluster) -> None:
         ("patch", "configmaps/weave-net", True),
         ("watch", "services", True),
         ("watch", "endpointslices", True),
+        ("get", "daemonsets/weave-net", True),
+        ("get", "daemonsets/kube-proxy", False),
         ("patch", "nodes", False),
         ("delete", "nodes", False),
         ("get", "secrets", False),

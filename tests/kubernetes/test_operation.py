@@ -50,12 +50,22 @@ async def test_the_commands_for_a_pod_without_network(cluster: Cluster, servers:
         assert sign in done.stdout
 
 
-async def test_pods_notice_nothing_of_an_update(cluster: Cluster, servers: web.Web) -> None:
+@pytest.mark.parametrize(
+    "command",
+    [
+        ("rollout", "restart", *DAEMON_SET),
+        ("delete", "pods", "--namespace=kube-system", "--selector=name=weave-net"),
+    ],
+    ids=["restart", "delete"],
+)
+async def test_pods_notice_nothing_of_an_update(
+    cluster: Cluster, servers: web.Web, command: tuple[str, ...]
+) -> None:
     """All pods of the DaemonSet are replaced; those of users stay where they are."""
     before = await ready_since(cluster)
     routers = {pid for node in cluster.nodes for pid in node.host.pids("router")}
     async with flowing(cluster, servers) as silence:
-        await cluster.kubectl("rollout", "restart", *DAEMON_SET)
+        await cluster.kubectl(*command, timeout_s=90)
         await cluster.rolled_out()
     print(silence)
     assert silence.lost < 10, "a router that stops and starts loses hundreds"

@@ -1,5 +1,6 @@
-"""This module gates a rolling update, so that one pod of a new revision must succeed first.
+"""This module decides when a pod of the DaemonSet may take over, and when a deleted one may stop.
 
+A rolling update has a gate, so that one pod of a new revision must succeed first.
 With maxSurge, the DaemonSet controller stops an old pod as soon as the new pod is ready. But a new
 pod already counts as ready while it waits to replace the old one, and may still fail when it takes
 over. Without this gate, one wrong setting would reach every node.
@@ -10,16 +11,24 @@ annotation, which its new pod writes once it has taken over and works.
 
 A new pod also checks that its account has the rights that a node needs.
 
-Ref: Kubernetes, pkg/controller/daemon/update.go; "Authorization" (SelfSubjectAccessReview).
+A pod that is deleted keeps running until its replacement is ready. SIGTERM does not say why a
+container has to stop, so the pod asks the API; its token is valid through the grace period. The
+controller creates the replacement at once if the update strategy has a maxSurge. Under any other
+strategy it waits until the deleted pod is gone, so that waiting here would gain nothing.
+
+Ref: Kubernetes, pkg/controller/daemon/update.go, and podsShouldBeOnNode in daemon_controller.go;
+"Authorization" (SelfSubjectAccessReview).
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
+import anyio
 import msgspec
 from msgspec.structs import replace
 
@@ -41,6 +50,12 @@ PATIENCE_S: Final = 120.0
 _PAUSE_SHARE: Final = 0.2
 _PAUSE_MAX_S: Final = 60.0
 _UNDO: Final = "correct the change, or revert it with 'helm rollback' or 'kubectl rollout undo'"
+#: Time that a stopping pod gives the API to respond. A host that shuts down may have lost it.
+_ASK_S: Final = 3.0
+#: Time for a replacement to be created and scheduled. It never is if the DaemonSet no longer
+#: selects the Node, or if the Node has no room until the deleted pod is gone.
+_SCHEDULE_S: Final = 10.0
+_POLL_S: Final = 1.0
 
 _REVIEWS: Final = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 #: API group and resource of the objects that network policy needs.
@@ -63,6 +78,7 @@ class _Metadata(msgspec.Struct, rename="camel"):
     name: str
     creation_timestamp: datetime
     labels: dict[str, str] = {}
+    deletion_grace_period_seconds: int | None = None
 
 
 class _Container(msgspec.Struct, rename="camel"):
@@ -75,12 +91,20 @@ class _Status(msgspec.Struct, rename="camel"):
     container_statuses: list[_Container] = []
 
 
-class _Pod(msgspec.Struct):
+class Pod(msgspec.Struct):
+    """A pod of the DaemonSet."""
+
     metadata: _Metadata
     status: _Status
 
     @property
+    def is_deleted(self) -> bool:
+        """Whether the pod is terminating."""
+        return self.metadata.deletion_grace_period_seconds is not None
+
+    @property
     def revision(self) -> str:
+        """The hash of the pod's template."""
         return self.metadata.labels.get("controller-revision-hash", "")
 
     @property
@@ -93,7 +117,13 @@ class _Pod(msgspec.Struct):
         return bool(containers) and all(each.ready for each in containers)
 
     @property
+    def has_crashed(self) -> bool:
+        """Whether a container has been restarted."""
+        return any(each.restart_count for each in self.status.container_statuses)
+
+    @property
     def has_started(self) -> bool:
+        """Whether a container runs or has run."""
         return any(
             each.restart_count or each.state.keys() - {"waiting"}
             for each in self.status.container_statuses
@@ -101,7 +131,50 @@ class _Pod(msgspec.Struct):
 
 
 class _Pods(msgspec.Struct):
-    items: list[_Pod]
+    items: list[Pod]
+
+
+async def daemon_pods(api: Api, node: str) -> list[Pod]:
+    """List the DaemonSet's pods on a Node, the latest first. Raises ApiError."""
+    path = f"/api/v1/namespaces/{api.server.namespace()}/pods"
+    query = {
+        "labelSelector": "name=weave-net",
+        "fieldSelector": f"spec.nodeName={node}",
+        "resourceVersion": "0",
+    }
+    listed = decode(await api.request("GET", path, query=query), _Pods)
+    return sorted(listed.items, key=lambda pod: pod.metadata.creation_timestamp, reverse=True)
+
+
+async def await_replacement(api: Api, node: str) -> None:
+    """Return when a pod that got SIGTERM should stop, as it should if a request fails."""
+    began = anyio.current_time()
+    async with api.session():
+        with suppress(ApiError), anyio.move_on_after(_ASK_S) as waiting:
+            while wait_s := await _time_to_wait(api, node):
+                waiting.deadline = began + wait_s
+                await anyio.sleep(_POLL_S)
+
+
+async def _time_to_wait(api: Api, node: str) -> float:
+    """Return the seconds to wait from SIGTERM on, at most half the grace period; 0 to stop now."""
+    pods = await daemon_pods(api, node)
+    limit_s = max((pod.metadata.deletion_grace_period_seconds or 0 for pod in pods), default=0) / 2
+    if staying := [pod for pod in pods if not pod.is_deleted]:
+        # A pod may crash only because this one still runs, and would then be restarted ever later.
+        return 0 if any(pod.is_ready or pod.has_crashed for pod in staying) else limit_s
+    return min(limit_s, _SCHEDULE_S) if limit_s and await _surges(api) else 0
+
+
+async def _surges(api: Api) -> bool:
+    """Return whether the DaemonSet starts a pod next to a deleted one."""
+    path = f"/apis/apps/v1/namespaces/{api.server.namespace()}/daemonsets/weave-net"
+    match decode(await api.request("GET", path), dict[str, Any]):
+        case {"metadata": {"deletionTimestamp": str()}}:
+            return False
+        case {"spec": {"updateStrategy": {"type": "RollingUpdate", "rollingUpdate": rolling}}}:
+            return rolling.get("maxSurge", 0) not in (0, "0%")
+    return False
 
 
 class Gate:
@@ -130,7 +203,7 @@ class Gate:
         return self._hold
 
     async def _check(self, now: float) -> Hold | None:
-        here = await self._pods(self._node)
+        here = await daemon_pods(self._api, self._node)
         if len(here) == 1 and self._revision not in ("", here[0].revision):
             return Hold("the API server's cache does not show this pod yet", is_fault=False)
         if not any(pod.is_ready for pod in here[1:]):
@@ -142,7 +215,7 @@ class Gate:
         given_up = lease.annotations.get(_GIVEN_UP, "") if is_ours else ""
         is_held = lease.holder not in ("", self._node)
         first = await request_node(self._api, lease.holder) if is_held else None
-        if first is not None and (there := await self._pods(first.name)):
+        if first is not None and (there := await daemon_pods(self._api, first.name)):
             pod = there[0]
             is_overdue = now - self._since >= PATIENCE_S
             if pod.revision != own.revision:
@@ -162,20 +235,9 @@ class Gate:
             return Hold("another node is updated first", is_fault=False)
         return None
 
-    async def _pods(self, node: str) -> list[_Pod]:
-        """List the DaemonSet's pods on a Node, the latest first."""
-        path = f"/api/v1/namespaces/{self._api.server.namespace()}/pods"
-        query = {
-            "labelSelector": "name=weave-net",
-            "fieldSelector": f"spec.nodeName={node}",
-            "resourceVersion": "0",
-        }
-        listed = decode(await self._api.request("GET", path, query=query), _Pods)
-        return sorted(listed.items, key=lambda pod: pod.metadata.creation_timestamp, reverse=True)
-
 
 def _wait_for(
-    first: ClusterNode, pod: _Pod, given_up: str, has_taken_over: bool, is_overdue: bool
+    first: ClusterNode, pod: Pod, given_up: str, has_taken_over: bool, is_overdue: bool
 ) -> Hold | None:
     """Return why to keep waiting for the first Node; None if this Node may go first instead."""
     is_tried = has_taken_over and not first.is_down

@@ -4,6 +4,9 @@ A pod on *standby* waits to replace the running one. It counts as ready, which m
 the old pod. If a check fails before that point, the old pod keeps running, and the host keeps its
 network. An invalid setting ends the container. All other checks are repeated until they pass.
 
+If the old pod is already deleted, waiting would save nothing, so these other checks hold nothing
+back. That is how deleting all pods changes a setting that must be the same on all nodes.
+
 Ref: docs/design/cluster.md#readiness.
 """
 
@@ -34,7 +37,7 @@ from weftnet.kube_api.api import Api
 from weftnet.kube_api.errors import ApiError
 from weftnet.kube_api.events import NodeEvents
 from weftnet.kube_api.owner import check_owner
-from weftnet.kube_api.rollout import Gate, Hold, check_rights
+from weftnet.kube_api.rollout import Gate, Hold, check_rights, daemon_pods
 from weftnet.kube_pod.checks import RangeCheck
 from weftnet.kube_pod.cni_files import CniFiles
 from weftnet.kube_pod.running_node import Report, read_report
@@ -82,6 +85,7 @@ class Preflight:
         #: The Node's UID, known once the account has proved to have its rights.
         self._uid = ""
         self._fits_host = False
+        self._follows_deleted = False
 
     def wait_reason(self) -> str:
         """Return why this pod must not stand by yet; "" if it may. Starts an event loop."""
@@ -91,7 +95,7 @@ class Preflight:
         async with keeping_alive(), self._api.session():
             on_host = await self._check_host()
             in_cluster = await self._check_cluster(may_go=on_host is None)
-            hold = on_host or in_cluster
+            hold = None if self._follows_deleted else on_host or in_cluster
             if hold is not None and hold.is_fault:
                 text = f"the new pod does not replace the running one: {hold.reason}"
                 with anyio.move_on_after(_DIAL_S):
@@ -104,6 +108,10 @@ class Preflight:
         with anyio.move_on_after(_API_S):
             try:
                 if not self._uid:
+                    older = (await daemon_pods(self._api, node))[1:]
+                    if older and all(pod.is_deleted for pod in older):
+                        self._follows_deleted = True
+                        return None
                     await check_rights(self._api, policy=self._policy)
                     self._uid = (await check_owner(self._api, node, None)).node_uid
                 return await self._gate.find_hold(anyio.current_time()) if may_go else None

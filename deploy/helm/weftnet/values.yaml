@@ -122,7 +122,7 @@ spareResources: {}
 
 update:
   # surge: the new pod stands by next to the old one. replace: the old pod ends first, and its node's
-  # traffic pauses. onDelete: a node changes when you delete its pod, so do not use helm --wait.
+  # traffic pauses. onDelete: the same, but only when you delete the pod, so do not use helm --wait.
   strategy: surge
   # How many nodes are updated at a time, as a number or a percentage: with surge, and with replace.
   maxSurge: 10%

@@ -5,6 +5,7 @@ from __future__ import annotations
 import signal
 import socket
 from collections.abc import Callable
+from contextlib import closing
 
 import anyio
 import anyio.to_thread
@@ -95,8 +96,13 @@ class NodePod:
 
     async def delete(self) -> None:
         self.process.kill(signal.SIGTERM)
+        await self.ends()
+
+    async def ends(self) -> str:
+        """Wait for the exit; return the log."""
         await self._until(lambda: self.process.returncode is not None, "the end")
-        self.process.close()
+        with closing(self.process):
+            return self.process.stderr()
 
     async def _until(self, condition: Callable[[], bool], what: str) -> None:
         try:

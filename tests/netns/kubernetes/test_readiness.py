@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from contextlib import closing
 from pathlib import Path
+from signal import SIGTERM
 
 import anyio.to_thread
 import pytest
 
 from tests.cni.calls.runtime import Pod
+from tests.kube_api import test_rollout as objects
 from tests.netns.kube import Cluster, add
-from tests.netns.kubernetes.nodes import NodePod, event
+from tests.netns.kubernetes.nodes import NodePod, connected, event
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.cni.codes import CniCode
@@ -97,6 +99,53 @@ async def test_only_a_pod_that_can_serve_replaces_the_old_one(tmp_path: Path) ->
             for each in lab.hosts:
                 pod = NodePod(cluster, each, "off", {}, WEFT_NO_PASSWORD="1")
             await pod.ready()
+
+
+@pytest.mark.daily
+async def test_deleted_pods_forward_until_pods_with_other_settings_stand_by(tmp_path: Path) -> None:
+    """No rolling update would change the port, or turn encryption off."""
+    async with Lab(2, containers=0) as lab:
+        host, other = lab.hosts
+        with (
+            Cluster(lab, tmp_path) as cluster,
+            closing(Pod("one")) as one,
+            closing(Pod("two")) as two,
+        ):
+            for each in lab.hosts:
+                cluster.join(each)
+            secret = {"weave-passwd": "the old password"}
+            pods = [NodePod(cluster, each, "1", secret, POD_REVISION="1") for each in lab.hosts]
+            for pod in pods:
+                await pod.ready()
+            add(cluster, host, one)
+            ping = ("ping", "-c1", "-w20", add(cluster, other, two))
+            cluster.api.daemon_set = objects.daemon_set()
+
+            for revision, port in (("2", "6783"), ("3", "7000")):
+                deleted = [objects.deleted(200, each.name) for each in lab.hosts]
+                starting = [objects.pod(each.name, 2, ready=False) for each in lab.hosts]
+                cluster.api.daemon_pods = deleted + starting
+                environ = {"POD_REVISION": revision, "WEAVE_PORT": port, "WEFT_NO_PASSWORD": "1"}
+                old = pods
+                for pod in old:
+                    pod.process.kill(SIGTERM)
+                pods = [NodePod(cluster, each, revision, {}, **environ) for each in lab.hosts]
+                for pod in pods:
+                    await pod.ready()
+                assert all(pod.is_ready for pod in old)
+                one.run(*ping)
+                cluster.api.daemon_pods = deleted + [objects.pod(h.name, 2) for h in lab.hosts]
+                for pod in old:
+                    assert "another node takes over" in await pod.ends()
+                await connected(host, other)
+                assert not (await host.report())["Router"]["Encryption"]
+                one.run(*ping)
+            assert (await host.report())["Router"]["Port"] == 7000
+            assert "does not replace" not in events(cluster)
+
+            cluster.api.daemon_pods = [objects.pod(host.name, 2)]
+            with anyio.fail_after(20):  # the pod is not deleted, as when its host shuts down
+                await pods[0].delete()
 
 
 async def test_a_node_that_is_held_back_adds_no_pod_by_its_old_list(tmp_path: Path) -> None:

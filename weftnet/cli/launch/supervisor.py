@@ -23,7 +23,8 @@ Changes: :meth:`Supervisor.replace` replaces both children, in the steps of
 
 Standby: a pod cannot change, so a second supervisor replaces it. While the first (the predecessor)
 runs, the children of the second prepare themselves and wait. When the predecessor stops, it ends
-its control first, and then waits for its router to be replaced.
+its control first, and then waits for its router to be replaced. A pod that is deleted gets SIGTERM
+before its replacement has started, and first waits for that (:mod:`weftnet.kube_api.rollout`).
 
 Children report by sd_notify on the supervisor's own socket. A message is accepted only if the
 kernel confirms the child's pid. The supervisor sends signals only to processes that it has started.
@@ -64,6 +65,7 @@ from weftnet.kube_pod import spare
 from weftnet.kube_pod.spare_link import keep_link
 from weftnet.linux.errors import NO_TASK
 from weftnet.options.settings import LAUNCHED_WITH
+from weftnet.options.variables import REVISION, given_node_name
 
 SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, STEP_ASIDE)
 _REFUSALS: Final = (EXIT_USER_ERROR, StartRefusedError.exit_code)
@@ -205,6 +207,8 @@ class Supervisor:
                             self.reread_peers()
                         elif signum == STEP_ASIDE:
                             self._tasks.start_soon(self._step_aside)
+                        elif signum == signal.SIGTERM and self._may_be_replaced():
+                            self._tasks.start_soon(self._stop_when_replaced)
                         else:
                             log.debug("stopping", extra=kv(signal=signum.name))
                             self._tasks.cancel_scope.cancel()
@@ -398,6 +402,21 @@ class Supervisor:
     async def _stop(self, process: Process, signum: signal.Signals = signal.SIGTERM) -> None:
         if self._is_alive(process) and not await self._children[process].stop(STOP_GRACE_S, signum):
             log.warning("child had to be killed", extra=kv(child=process))
+
+    def _may_be_replaced(self) -> bool:
+        """Return whether this is a DaemonSet's pod that forwards, and has no standby yet."""
+        forwards = self.was_ready.is_set() and self._is_alive(_ROUTER)
+        is_alone = self._lock is not None and not self._lock.is_wanted()
+        return self._serves_pods and REVISION.pod in os.environ and forwards and is_alone
+
+    async def _stop_when_replaced(self) -> None:
+        # Import this late, or the supervisor would keep an unused API client in its memory.
+        from weftnet.kube_api.api import Api, Server
+        from weftnet.kube_api.rollout import await_replacement
+
+        log.info("stopping; a deleted pod first waits for the next one")
+        await await_replacement(Api(Server.of(os.environ)), given_node_name(os.environ))
+        self._tasks.cancel_scope.cancel()
 
     async def _stop_children(self) -> None:
         is_whole = self._is_alive(_CONTROL) and self._is_alive(_ROUTER)

@@ -42,7 +42,7 @@ spec:
     spec:
       serviceAccountName: weave-net
       priorityClassName: {{ .Values.priorityClassName | default "system-node-critical" | quote }}
-      terminationGracePeriodSeconds: 60 # needed only while another pod takes over
+      terminationGracePeriodSeconds: 60 # a deleted pod waits up to half of it for the next pod
       {{- include "weftnet.placement" . | nindent 6 }}
       initContainers:
       - name: weave-init

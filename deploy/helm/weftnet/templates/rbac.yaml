@@ -66,6 +66,10 @@ rules:
   resources: [configmaps]
   resourceNames: [weave-net-host-keys]
   verbs: [list, watch]
+- apiGroups: [apps] # a deleted pod waits for the next one only if the DaemonSet starts that at once
+  resources: [daemonsets]
+  resourceNames: [weave-net]
+  verbs: [get]
 - apiGroups: [""] # rules with domain names: the cluster's DNS servers
   resources: [services]
   verbs: [list, watch]
