@@ -17,6 +17,8 @@ from weftnet.lab.host import Host, weft_environment
 from weftnet.lab.lab import Lab
 
 _PORT = 6443
+#: The variables by which the operator chooses a cluster's mode.
+KEYS, OPEN = {"WEFT_HOST_KEYS": "1"}, {"WEFT_NO_PASSWORD": "1"}
 
 
 class Sandbox(Protocol):

@@ -12,7 +12,7 @@ from starlette.responses import Response
 from tests.cluster.server import LEASES, NAMESPACES, PODS, Object, serve_lease
 from tests.cni.calls.runtime import Pod
 from tests.netns.addresses import ask
-from tests.netns.kube import Cluster
+from tests.netns.kube import KEYS, OPEN, Cluster
 from tests.netns.kubernetes.workloads import Workload
 from tests.netns.support import netns
 from tests.releases import PREVIOUS, built
@@ -43,12 +43,12 @@ class Workloads:
         self.sandboxes.append(Pod(f"pod{len(self.sandboxes)}"))
         return Workload(self.cluster, host, self.sandboxes[-1], key, {IPS: ips, SUBNET: subnet})
 
-    async def serve(self, cluster: Cluster, *options: str) -> None:
+    async def serve(self, cluster: Cluster, *options: str, **environ: str) -> None:
         self.cluster = cluster
         cluster.api.collections[NAMESPACES].put({"metadata": {"name": "default"}})
         for host in cluster.lab.hosts:
             cluster.join(host)
-            cluster.start(host, *options)
+            cluster.start(host, *options, **environ)
         for host in cluster.lab.hosts:
             await cluster.serving(host)
             await host.wait_established(len(cluster.lab.hosts) - 1)
@@ -333,14 +333,14 @@ async def test_addresses_stay_unique_through_update_and_rollback(
         async def replace(host: Host, code: Path | None) -> None:
             await host.stop_weft()
             host.code = code
-            cluster.start(host, "--expect-npc")
+            cluster.start(host, "--expect-npc", **KEYS)
             probe = pod(host, "default/probe")
             await until(lambda: not probe.call("STATUS", statusGrace=0).status, "it serves")
             await host.wait_established(1)
 
         with Cluster(lab, tmp_path) as cluster:
             second.code = released
-            await pod.serve(cluster, "--expect-npc")
+            await pod.serve(cluster, "--expect-npc", **KEYS)
             ips = "10.33.0.1-10.33.0.2"
             pod(second, "default/db-0", ips).start()
             gone = pod(second, "default/db-1", ips)
@@ -371,7 +371,7 @@ async def test_leased_addresses_are_claimed_in_the_ring_next_to_an_outside_host(
             cluster.api.collections[NAMESPACES].put({"metadata": {"name": "default"}})
             for host in (first, second):
                 cluster.join(host)
-                cluster.start(host, "--expect-npc", ALLOWED_PEERS=outside.address)
+                cluster.start(host, "--expect-npc", ALLOWED_PEERS=outside.address, **OPEN)
             for host in (first, second):
                 await cluster.serving(host)
                 await host.wait_established(1)

@@ -8,7 +8,7 @@ import anyio
 import anyio.to_thread
 import pytest
 
-from tests.netns.kube import Cluster
+from tests.netns.kube import OPEN, Cluster
 from tests.netns.kubernetes import weave_net
 from tests.netns.kubernetes.nodes import connected, event, is_greeted
 from tests.netns.support import http_get, netns
@@ -46,7 +46,7 @@ async def test_only_nodes_join(tmp_path: Path) -> None:
             for host, other in ((first, second), (second, first)):
                 host.ip(f"route add {other.address} dev eth0 src {second_address(host)}")
                 cluster.join(host)
-                cluster.start(host, "--host=", ALLOWED_PEERS=f"{listed}/32")
+                cluster.start(host, "--host=", ALLOWED_PEERS=f"{listed}/32", **OPEN)
             await cluster.serving(first)
             await cluster.serving(second)
             await connected(first, second)

@@ -10,7 +10,7 @@ import pytest
 
 from tests.cluster.server import CONFIG_MAPS
 from tests.netns.encryption.test_host_keys import roles, until_keyed, until_warned, weft
-from tests.netns.kube import Cluster
+from tests.netns.kube import KEYS, OPEN, Cluster
 from tests.netns.kubernetes.nodes import NodePod, connected
 from tests.netns.support import PASSWORD, netns
 from tests.waiting import until
@@ -20,9 +20,6 @@ from weftnet.lab.host import Host
 from weftnet.lab.lab import Lab
 
 pytestmark = netns()
-
-KEYS = {"WEFT_HOST_KEYS": "1"}
-OPEN = {"WEFT_NO_PASSWORD": "1"}
 
 
 def write_kubeconfig(cluster: Cluster, host: Host) -> str:

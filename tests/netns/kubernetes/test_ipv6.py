@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 from tests.cni.calls.runtime import Pod
-from tests.netns.kube import Cluster
+from tests.netns.kube import OPEN, Cluster
 from tests.netns.kubernetes.nodes import NodePod, connected, is_greeted
 from tests.netns.kubernetes.workloads import Workload
 from tests.netns.support import netns
@@ -36,7 +36,7 @@ async def test_nodes_and_pods_without_ipv4(tmp_path: Path) -> None:
                     f"route add {peer.address} dev eth0 src {unlisted}",
                 )
                 cluster.join(host)
-                cluster.start(host, "--host=", ALLOWED_PEERS="fd99::a", **SETTINGS)
+                cluster.start(host, "--host=", ALLOWED_PEERS="fd99::a", **OPEN, **SETTINGS)
             await cluster.serving(first)
             await cluster.serving(second)
             await connected(first, second)

@@ -140,27 +140,27 @@ async def test_pods_get_the_smallest_mtu_of_the_cluster(tmp_path: Path, pods: li
                     lambda host=host: bool(cluster.api.annotation(host.name, "weft/mtu")),
                     "it has announced its MTU",
                 )
-            assert f"MTU 1338 of the node {second.name}" in await first.weft_status()
-            assert first.mtu("weave") == 1438
+            assert f"MTU 1314 of the node {second.name}" in await first.weft_status()
+            assert first.mtu("weave") == 1414
             add(cluster, first, pods[0])
-            assert "mtu 1338 " in pods[0].run("ip", "link", "show", "eth0")
+            assert "mtu 1314 " in pods[0].run("ip", "link", "show", "eth0")
 
             async def is_reduced_to(mtu: int) -> bool:
                 return f"MTU {mtu} of the node {second.name}" in await first.weft_status()
 
             cluster.api.add_node("remote", "172.30.0.3")
-            await until(lambda: is_reduced_to(1318), "wg0 counts", poll_s=0.2)
-            assert second.mtu("weave") == 1318
+            await until(lambda: is_reduced_to(1294), "wg0 counts", poll_s=0.2)
+            assert second.mtu("weave") == 1294
             second.ip(f"route add 172.30.0.3 dev {second.uplink}")
-            await until(lambda: is_reduced_to(1338), "wg0 counts no more", poll_s=0.2)
-            pods[0].run("ping", "-c1", "-w20", "-Mdo", "-s1310", add(cluster, second, pods[1]))
+            await until(lambda: is_reduced_to(1314), "wg0 counts no more", poll_s=0.2)
+            pods[0].run("ping", "-c1", "-w20", "-Mdo", "-s1286", add(cluster, second, pods[1]))
 
             await cluster.kill(second)
             second.ip("link set weave mtu 1500")
             cluster.api.refuses = 503
             cluster.start(second, "--host=")
             await until(lambda: second.mtu("weave") != 1500, "the router sets up the bridge")
-            assert second.mtu("weave") == 1338, "the MTU is known without the list of Nodes"
+            assert second.mtu("weave") == 1314, "the MTU is known without the list of Nodes"
 
 
 @pytest.mark.daily

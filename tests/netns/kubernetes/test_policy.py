@@ -20,7 +20,7 @@ from tests.cluster.server import CLUSTER_POLICIES, NAMESPACES, PODS, SERVICES
 from tests.cni.calls.runtime import Pod
 from tests.netns import firewalld
 from tests.netns.flows import Flow
-from tests.netns.kube import Cluster
+from tests.netns.kube import OPEN, Cluster
 from tests.netns.kubernetes.workloads import Shop, open_shop, reaches
 from tests.netns.stopping import killed, stopped
 from tests.netns.support import http_get, netns
@@ -85,7 +85,7 @@ async def test_a_reused_address_inherits_nothing(tmp_path: Path) -> None:
 async def test_a_deny_rule_holds_on_slow_nodes_of_both_releases_and_spares_other_hosts(
     tmp_path: Path,
 ) -> None:
-    async with open_shop(tmp_path, spare=2, ALLOWED_PEERS="0.0.0.0/0") as opened:
+    async with open_shop(tmp_path, spare=2, ALLOWED_PEERS="0.0.0.0/0", **OPEN) as opened:
         cluster, shop, first, second = opened
         old, outside = cluster.lab.hosts[2:]
         old.code = await built(PREVIOUS)
@@ -127,7 +127,7 @@ async def test_a_deny_rule_holds_on_slow_nodes_of_both_releases_and_spares_other
 
 @pytest.mark.skipif(not firewalld.IS_THERE, reason="firewalld is not unpacked")
 async def test_firewalld_opens_nothing(tmp_path: Path) -> None:
-    async with open_shop(tmp_path) as (_, shop, first, second):
+    async with open_shop(tmp_path, **OPEN) as (_, shop, first, second):
         server = shop.start(second, "db-0", "db")
         address = shop.addresses["db-0"]
         client = shop.start(first, "web-0", "web")
@@ -178,7 +178,7 @@ async def test_policy_holds_from_the_first_packet_and_through_outages(tmp_path: 
 async def test_a_flush_of_the_ruleset_opens_nothing(
     tmp_path: Path, environ: dict[str, str]
 ) -> None:
-    async with open_shop(tmp_path, IPALLOC_RANGE6="fd00:32::/56", **environ) as opened:
+    async with open_shop(tmp_path, IPALLOC_RANGE6="fd00:32::/56", **OPEN, **environ) as opened:
         _, shop, first, second = opened
         database = shop.start(second, "db-0", "db")
         client = shop.start(first, "web-0", "web")

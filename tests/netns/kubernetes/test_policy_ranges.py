@@ -16,7 +16,7 @@ import pytest
 
 from tests.cluster.server import NAMESPACES, PODS, POLICIES
 from tests.cni.calls.runtime import Pod
-from tests.netns.kube import add
+from tests.netns.kube import OPEN, add
 from tests.netns.kubernetes.workloads import Workload, open_shop, reaches
 from tests.netns.support import http_get, netns
 from tests.releases import PREVIOUS, built
@@ -49,7 +49,7 @@ def late(host: Host) -> Iterator[None]:
 
 @pytest.mark.timeout(400)
 async def test_all_pods_pass_and_nothing_else(tmp_path: Path) -> None:
-    async with open_shop(tmp_path, spare=2, ALLOWED_PEERS="0.0.0.0/0") as opened:
+    async with open_shop(tmp_path, spare=2, ALLOWED_PEERS="0.0.0.0/0", **OPEN) as opened:
         cluster, shop, first, second = opened
         old, outside = cluster.lab.hosts[2:]
         api, sandboxes = cluster.api, [Pod(f"c{at}") for at in range(4)]
