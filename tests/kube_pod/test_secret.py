@@ -137,7 +137,7 @@ def test_a_first_password_waits_for_the_next_pod(tmp_path: Path) -> None:
     pod = ContainerWithSecret(tmp_path, {})
     assert not pod.stored.warnings
     assert pod.sees({NEW: b"first"}) == pod.restart() == (None, None)
-    assert "does not encrypt" in pod.stored.warnings[0].text
+    assert "will not connect to this one" in pod.stored.warnings[0].text
 
 
 def test_changed_variables_are_named_unless_the_pod_overrides_them(tmp_path: Path) -> None:

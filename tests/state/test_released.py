@@ -143,6 +143,7 @@ def load_state_file(state: StateStore) -> dict[str, Any]:
 def load_since_0_4(state: StateStore, prefix: str) -> dict[str, Any]:
     """Return the kinds of state that 0.4.0 has added, as far as a directory has them."""
     networks, ipam = NetworkStore(state).load(), IpamStore(state).load()
+    nodes = msgspec.json.decode(state.setting(_MEMBERS) or "[]", type=list[Member])
     found = {
         "encrypted": PasswordRecord(prefix).exists(),
         "inviter": state.setting(configured_peers.INVITER),
@@ -153,7 +154,7 @@ def load_since_0_4(state: StateStore, prefix: str) -> dict[str, Any]:
         ],
         "Docker networks unlisted": Networks(state, *[cast("Any", None)] * 3)._is_unlisted,
         "keys of Nodes": host_keys._load(state),
-        "Nodes": msgspec.json.decode(state.setting(_MEMBERS) or "[]", type=list[Member]),
+        "Nodes": [(each.peer, each.node, each.uid, each.mtu) for each in nodes],
     }
     if stored := storage.load(KeyFiles(prefix)):
         found |= {
