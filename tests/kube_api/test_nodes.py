@@ -27,20 +27,24 @@ def test_addresses_of_peers() -> None:
         made("n6"),
         made("twin", ("InternalIP", "10.0.0.1")),
     ]
-    assert peers_of(nodes, "n1") == ["10.0.0.2", "192.0.2.3", "10.0.0.4"]
-    assert peers_of(nodes, "n2")[:-1] == ["10.0.0.1", "192.0.2.3", "10.0.0.4", "2001:db8::5"]
+    n4 = "10.0.0.4|192.0.2.4"
+    assert peers_of(nodes, "n1") == ["10.0.0.2", "192.0.2.3", n4]
+    assert peers_of(nodes, "n2")[:-1] == ["10.0.0.1", "192.0.2.3", n4, "2001:db8::5"]
     assert peers_of(nodes, "n5") == ["2001:db8::2"]
     assert peers_of([nodes[0], nodes[4]], "n5") == ["10.0.0.1"], "no Node has both families"
+    others = [
+        made("other-site", ("InternalIP", "10.0.0.4"), ("ExternalIP", "192.0.2.9")),
+        made("same-nat", ("InternalIP", "10.0.0.5"), ("ExternalIP", "192.0.2.4")),
+        made("two", *(("InternalIP", f"10.0.{at}.6") for at in (1, 0)), ("ExternalIP", "10.0.1.6")),
+    ]
+    assert peers_of([nodes[1], *others], "n4") == ["192.0.2.9", "10.0.0.5", "10.0.1.6|10.0.0.6"]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("count", [2, 65, 66, 1000])
 def test_large_cluster_stays_connected(count: int) -> None:
     """With every second node down, the others stay connected through their targets."""
-    nodes = [
-        ClusterNode(f"n{at:04}", str(at), f"10.0.{at // 250}.{at % 250}", None)
-        for at in range(count)
-    ]
+    nodes = [_node(f"n{at:04}", f"10.0.{at // 250}.{at % 250}") for at in range(count)]
     dialled = {one.address: set(peers_of(nodes, one.name)) for one in nodes}
     assert max(map(len, dialled.values())) <= min(count - 1, 64)
     for up in (nodes, nodes[::2], random.Random(1).sample(nodes, max(1, count // 2))):
@@ -59,7 +63,8 @@ def _islands(nodes: list[ClusterNode], dead: set[str]) -> int:
     groups: list[set[str]] = []
     for one in nodes:
         if one.address not in dead:
-            joined = {*one.addresses, *contacts_of(nodes, one.name, dead)} - dead
+            contacts = "|".join(contacts_of(nodes, one.name, dead)).split("|")
+            joined = {*one.addresses, *contacts} - dead
             joined = joined.union(*(each for each in groups if each & joined))
             groups = [*(each for each in groups if not each & joined), joined]
     return len(groups)
@@ -77,6 +82,14 @@ def test_contacts_join_all_nodes_whichever_fail() -> None:
         assert _islands(nodes, dead) == 1
         dead |= set(contacts_of(nodes, "n1", dead))
     assert len(dead) == 12
+
+
+def test_a_contact_fails_only_with_all_its_addresses() -> None:
+    nodes = [_node(f"n{at}", f"10.0.0.{at}", f"192.0.2.{at}") for at in range(1, 81)]
+    private = {each.address for each in nodes}
+    contacts = contacts_of(nodes, "n1")
+    assert contacts_of(nodes, "n1", private) == contacts
+    assert len(contacts_of(nodes, "n1", contacts[0].split("|"))) == len(contacts) + 1
 
 
 def test_nodes_that_are_down_are_no_contacts() -> None:

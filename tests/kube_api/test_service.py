@@ -89,6 +89,9 @@ class FakeNode:
     async def connect(self, peers: list[str]) -> None:
         self.peers = peers
 
+    async def forget_own(self, ips: set[str]) -> None:
+        pass
+
     async def take_over(self, peer: str) -> int:
         self.taken.append(peer)
         return 1000

@@ -18,6 +18,7 @@ from typing import Any, Final
 import msgspec
 
 from weftnet.base.ip import Family
+from weftnet.mesh.endpoints import OR
 
 PATH: Final = "/api/v1/nodes"
 UNAVAILABLE: Final = "NetworkUnavailable"
@@ -68,7 +69,7 @@ class ClusterNode(msgspec.Struct, frozen=True):
         has_network: True if the condition NetworkUnavailable is False; None if it is absent.
         pod_cidrs: The ranges that the cluster has assigned to the Node's pods.
         is_down: Whether the Node's kubelet has stopped reporting.
-        addresses: The Node's IP addresses, IPv4 before IPv6. Peers dial the first of each family.
+        addresses: The Node's IP addresses, IPv4 before IPv6, in order of preference.
         bridge_addresses: The host's own addresses in the pod network.
         revision: The revision of the DaemonSet's pod on this Node, once that pod has been Ready.
         is_legacy: Whether Weave Net was the last to serve the Node. If so, ``peer`` and ``mtu``
@@ -110,7 +111,7 @@ class ClusterNode(msgspec.Struct, frozen=True):
         return gives_up_key(self.host_key)
 
     def address_in(self, family: Family) -> str:
-        """Return the address that peers dial in a family; "" if the Node has none of it."""
+        """Return the preferred address in a family; "" if the Node has none of it."""
         known = filter(None, (self.address, *self.addresses))
         return next((each for each in known if Family.of(each) is family), "")
 
@@ -213,7 +214,7 @@ def _ranges(given: Iterable[str]) -> Iterator[str]:
 
 def _addresses(given: Collection[_Address]) -> tuple[str, ...]:
     found = host_addresses(one.address for kind in _TYPES for one in given if one.type == kind)
-    return tuple(sorted(found, key=lambda each: Family.of(each).version))
+    return tuple(sorted(dict.fromkeys(found), key=lambda each: Family.of(each).version))
 
 
 def host_addresses(texts: Iterable[str]) -> Iterator[str]:
@@ -289,7 +290,7 @@ def _contact_order(name: str) -> tuple[int, str]:
 
 
 def peers_of(nodes: Collection[ClusterNode], own_name: str) -> list[str]:
-    """Return addresses of other nodes that a node of a full mesh dials, in order of their names.
+    """Return the peers that a node of a full mesh dials, in order of their Nodes' names.
 
     With up to 64 other nodes these are all of them. In a larger cluster they are the nodes that
     come after this one by name, and some more at exponentially growing distances. Any two nodes are
@@ -310,11 +311,11 @@ def peers_of(nodes: Collection[ClusterNode], own_name: str) -> list[str]:
 def contacts_of(
     nodes: Collection[ClusterNode], own_name: str, failing: Container[str] = ()
 ) -> list[str]:
-    """Return the few addresses by which a node joins a thin mesh.
+    """Return the few peers by which a node joins a thin mesh.
 
     All nodes choose the first Nodes in the same order, so the mesh cannot split into islands. For
-    each chosen address that is in ``failing``, the next Node is added. The order is by a hash of
-    the name, because Nodes with similar names often fail together, or have no router at all.
+    each chosen Node whose addresses are all ``failing``, the next Node is added. The order is by a
+    hash of the name, because Nodes with similar names often fail together, or have no router.
     """
     targets = _targets(nodes, own_name)
     ordered = sorted(
@@ -333,26 +334,30 @@ def contacts_of(
         working = 0
         for one in group[:PEERS_MAX]:
             found.add(targets[one.name])
-            working += targets[one.name] not in failing
+            working += any(each not in failing for each in targets[one.name].split(OR))
             if working == CONTACTS:
                 break
     return sorted(found)
 
 
 def _targets(nodes: Collection[ClusterNode], own_name: str) -> dict[str, str]:
-    """Return the address to dial for each other Node, in the first family that both have.
+    """Return each other Node as a configured peer: its addresses in the families that both have.
+
+    Our own addresses are left out. A Node at another site may have our private address, and a Node
+    behind the same NAT has our public one.
 
     A Node that shares no family with ours is not dialled, because dual-stack Nodes relay to it. If
     the cluster has no dual-stack Node, it is dialled anyway, because a host may have more addresses
     than its Node shows.
     """
     own = next((one for one in nodes if one.name == own_name), None)
-    ours = {each: own.address_in(each) for each in Family if own and own.address_in(each)}
+    ours = () if own is None else own.addresses
+    families = set(map(Family.of, ours))
     is_relayed = bool(ours) and any(all(map(one.address_in, Family)) for one in nodes)
     found = {}
     for one in nodes:
-        shared = filter(None, map(one.address_in, ours))
-        address = next(shared, "" if is_relayed else one.address)
-        if address and address not in ours.values():
-            found[one.name] = address
+        shared = [each for each in one.addresses if Family.of(each) in families]
+        usable = shared if shared or is_relayed else one.addresses
+        if text := OR.join(each for each in usable if each not in ours):
+            found[one.name] = text
     return found

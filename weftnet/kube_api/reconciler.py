@@ -104,6 +104,9 @@ class LocalNode(LocalPeer, Protocol):
             WeftError: the peers cannot be changed now.
         """
 
+    async def forget_own(self, ips: set[str]) -> None:
+        """Stop dialling the configured peers that have only these addresses of this host."""
+
     async def take_over(self, peer: str) -> int:
         """Take over the addresses of a removed peer; return their number.
 

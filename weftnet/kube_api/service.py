@@ -76,7 +76,7 @@ class ClusterService:
         self._members = self._reconciler.members
         self._candidates = Candidates(self.nodes)
         self._node_cache.follow(self._candidates.node_changed)
-        #: The addresses that should be dialled, and those that are; None until they are first set.
+        #: The peers that should be dialled, and those that are; None until they are first set.
         self._wanted: list[str] | None = None
         self._peers: list[str] | None = None
         self._connected = anyio.Event()
@@ -182,6 +182,11 @@ class ClusterService:
             if self._sync_targets:
                 await self._local.connect(wanted)
                 log.info("peers updated from the Node list", extra=kv(count=len(wanted)))
+            elif own := self._node_cache.own:
+                # A host behind NAT may not reach its public address, and so not learn that the
+                # address is its own. An address that several Nodes share may lead to another one.
+                others = (one.addresses for one in self.nodes.values() if one is not own)
+                await self._local.forget_own(set(own.addresses).difference(*others))
             self._peers = wanted
             self._connected.set()
 

@@ -51,7 +51,7 @@ _LEFTOVERS: Final = ("cni0", "flannel", "vxlan.calico", "cali", "tunl0", "cilium
 
 
 def unusable_address(own: ClusterNode, alike: Sequence[str], nodes: int) -> NodeWarning | None:
-    """Return a warning if peers cannot dial our Node. ``alike`` has the Nodes with its address."""
+    """Return a warning if peers cannot dial our Node. ``alike`` are those with its addresses."""
     remedy = "give each kubelet its host's own address with '--node-ip'"
     if not own.address and nodes > 1:
         text = f"Nodes without an IP address cannot be dialled: {list_some(alike)}"

@@ -158,6 +158,13 @@ class ClusterMember:
                 if not self._mesh.node.connection_count or self.has_ring():
                     return
 
+    async def forget_own(self, ips: set[str]) -> None:
+        """Stop dialling the configured peers that have only these addresses of this host."""
+        mesh = self._mesh.node
+        peers = (each for each in mesh.configured() if each.port in (None, mesh.port))
+        if own := [each.text for each in peers if each.ips and ips.issuperset(each.ips)]:
+            await self._mesh.forget(own)
+
     async def take_over(self, peer: str) -> int:
         """Take over the addresses of a removed peer; return their number."""
         return 0 if self._ipam is None else await self._ipam.take_over(peer)

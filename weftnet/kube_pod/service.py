@@ -138,7 +138,7 @@ class KubeService:
         self.node_cache = self._cluster.node_cache
         publish = mesh.data_plane.set_underlay_mtu
         self._underlay = UnderlayMtu(self.node_cache, options, store, publish)
-        self._by_address: Groups[str] = Groups()
+        self._by_address: Groups[tuple[str, ...]] = Groups()
         self.node_cache.follow(self._node_changed)
 
     async def run(self) -> None:
@@ -184,7 +184,7 @@ class KubeService:
 
     def _node_changed(self, old: ClusterNode | None, new: ClusterNode | None) -> None:
         if (old and old.addresses) != (new and new.addresses) and (node := new or old):
-            self._by_address.put(node.name, None if new is None else new.address)
+            self._by_address.put(node.name, None if new is None else new.addresses)
             self._range_check.node_changed(old, new)
 
     def _facts(self) -> Facts:
@@ -292,7 +292,7 @@ class KubeService:
         yield from (each.warning for each in self._range_check.overlaps())
         if (own := nodes.get(self._settings.node)) is None:
             return
-        alike = self._by_address[own.address]
+        alike = self._by_address[own.addresses]
         if self._dials_nodes and (found := unusable_address(own, alike, len(nodes))):
             yield found
         if self._settings.checks_pod_cidr and self._range:

@@ -466,6 +466,8 @@ class MeshCore:
         connection.confirm(now)
         connection.silent_at = now + SILENT_S
         self.trusted_paths.added(connection, now)
+        if not connection.is_second:
+            self._outgoing.prefer(connection)
         connection.is_second, connection.expected = False, None
         if connection.is_upgrade:
             connection.is_upgrade = False

@@ -9,9 +9,9 @@ Each ``IP:port`` to dial is a *target*, which has one of these states:
 
 A *configured* peer is one that the user has given, and its text identifies it. A host name may have
 several addresses, which are all tried until one is connected. The name is looked up again whenever
-a connection to one of them fails or ends, since the host may have moved. With discovery, the
-address of every peer that another peer is connected to becomes a target too, until this node is
-connected to that peer.
+a connection to one of them fails or ends, since the host may have moved. The text may also list the
+addresses of one host, which are then tried in that order. With discovery, the address of every peer
+that another peer is connected to becomes a target too, until this node is connected to that peer.
 
 After a failure, a target waits between 0.5 and 1.5 times its interval, and the interval grows by
 half. It grows up to six seconds if the dial failed, the passwords differ, or the connection was
@@ -86,7 +86,8 @@ class ConfiguredPeer(msgspec.Struct, frozen=True):
     """A peer that the user gave: its ``text``, its IP address, and its port if the text has one.
 
     ``named`` is True if the text has a host name, whose addresses may change. ``more`` are the
-    name's further addresses. ``ip`` is "" while the name cannot be resolved.
+    peer's further addresses; without a name, they are in order of preference. ``ip`` is "" while
+    the name cannot be resolved.
     """
 
     text: str
@@ -417,8 +418,10 @@ class Dialer:
         valid -= {connection.addr for connection in own}
         self._add_targets(valid, only_cached if thin is not None else frozenset(), now)
         waiting = self._waiting(valid, configured, only_cached | second, now)
+        preferred = self._preferred(valid)
         for addr in valid & self.targets.keys():
             self.targets[addr].rivals = rivals.get(addr, ())
+            self.targets[addr].preferred = preferred.get(addr, ())
         if full is None:
             self._hold_refusing(waiting, valid, refusing, now)
         else:
@@ -543,6 +546,15 @@ class Dialer:
                 by_name.setdefault(name, []).append(addr)
         return rivals_of((*groups, *map(self.addrs, self.configured.values()), *by_name.values()))
 
+    def _preferred(self, valid: set[str]) -> dict[str, tuple[str, ...]]:
+        """Map each listed address of a host to be dialled to the earlier ones of its family."""
+        lists = (self.addrs(one) for one in self.configured.values() if one.more and not one.named)
+        return {
+            addr: tuple(each for each in addrs[:at] if family_of(each) is family_of(addr))
+            for addrs in filter(valid.issuperset, lists)
+            for at, addr in enumerate(addrs)
+        }
+
     def _note_relayed(self, own: list[DialerConnection], refusing: set[str], *, full: bool) -> None:
         """Count a configured peer as reached if it is in the mesh, and only a limit blocks it."""
         hosts = {host_of(one.addr) for one in own}
@@ -586,8 +598,10 @@ class Dialer:
         attempts: list[Attempt] = []
         earliest: float | None = None
         busy = sum(target.state is TargetState.ATTEMPTING for target in self.targets.values())
-        # Handle the preferred IP family first, since its attempts decide when the other one is due.
-        for addr, target in sorted(waiting.items(), key=lambda each: self.choice.follows(*each)):
+        # Handle the leaders first, since their attempts decide when their followers are due.
+        for addr, target in sorted(
+            waiting.items(), key=lambda each: (self.choice.follows(*each), len(each[1].preferred))
+        ):
             if (due := self.choice.due(addr, self.targets, now)) is None:
                 continue
             most = limits[0] if addr in configured else limits[1]
@@ -656,6 +670,7 @@ class Dialer:
             if not second.isdisjoint(self.addrs(peer)):
                 self.reached.add(peer.text)
                 self._down_since.pop(peer.text, None)
+                second.update(() if peer.named else self.addrs(peer))
         return second
 
     def _dialable(self, record: ConnectionRecord) -> str | None:

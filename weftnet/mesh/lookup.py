@@ -11,6 +11,7 @@ import ipaddress
 import logging
 import socket
 from collections.abc import Iterable
+from contextlib import suppress
 from typing import Final
 
 import anyio
@@ -19,6 +20,7 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.mesh.dialer import ConfiguredPeer, parse_peer_text
+from weftnet.mesh.endpoints import OR
 
 LOOK_UP_TIMEOUT_S: Final = 5.0
 #: Time to wait for a name's IPv6 addresses after its IPv4 addresses have arrived.
@@ -38,10 +40,16 @@ class TemporaryLookupError(UnresolvedError):
 async def resolve(text: str) -> ConfiguredPeer:
     """Resolve the user's ``host[:port]`` to a peer whose IPv4 addresses come first.
 
+    The text may also list the IP addresses of one host, such as a Kubernetes Node.
+
     Raises:
         TemporaryLookupError: the resolver does not respond.
         ConfigError: the text is malformed, or the name has no address.
     """
+    if OR in text:
+        with suppress(ValueError):
+            first, *more = (str(ipaddress.ip_address(each)) for each in text.split(OR))
+            return ConfiguredPeer(text, first, more=tuple(more))
     host, port = parse_peer_text(text)
     if (ip := literal_address(text, host, port)) is not None:
         return ConfiguredPeer(text, ip, port)

@@ -229,6 +229,19 @@ class OutgoingConnections:
         addr = connection.target or join_host_port(host_of(connection.addr), port)
         self._dial(Attempt(addr, configured=False, is_move=True, conn_id=connection.conn_id))
 
+    def prefer(self, connection: Connection) -> None:
+        """Dial once more the preferred address of a peer that was just reached at another one.
+
+        That address may have failed only because the peer was not up yet.
+        """
+        assert connection.peer is not None
+        targets, name = self._dialer.targets, connection.peer.name
+        if connection.target in targets and targets[connection.target].preferred:
+            addr = targets[connection.target].preferred[0]
+            if addr not in targets or targets[addr].peer in (None, name):
+                conn_id = connection.conn_id
+                self._dial(Attempt(addr, False, is_move=True, conn_id=conn_id, expected=name))
+
     def _dial(self, attempt: Attempt) -> None:
         ident = next(self._numbers)
         self._attempts[ident] = attempt

@@ -16,7 +16,8 @@ A peer may have both IPv4 and IPv6. Its addresses of the two families are *rival
 datagrams did not reach the peer over IPv4. The other family *follows*: it is dialled after an
 attempt of the leader has failed, or has had no response for 0.3 s (as in RFC 8305). The follower is
 never dialled by its own timer alone. Otherwise chance would decide by which family a returning peer
-is reached.
+is reached. Within a family, an address likewise follows the *preferred* addresses of the same host,
+as a Node's ExternalIP follows its InternalIP.
 
 Ref: docs/protocol/mesh.md#dialling, docs/protocol/mesh.md#choice-of-targets,
 docs/protocol/mesh.md#connection-limit, docs/protocol/mesh.md#choice-of-the-family.
@@ -95,6 +96,8 @@ class Target(msgspec.Struct):
     conn_id: int | None = None
     #: The same peer's addresses of the other family.
     rivals: tuple[str, ...] = ()
+    #: The same host's addresses of this family that are to be dialled before this one.
+    preferred: tuple[str, ...] = ()
 
     @property
     def is_answering(self) -> bool:
@@ -279,15 +282,16 @@ class FamilyChoice:
         return family_of(addr) is Family.IPV6 if ours == theirs else ours > theirs
 
     def due(self, addr: str, targets: Mapping[str, Target], now: float) -> float | None:
-        """Return the time to dial a waiting target; None while that depends on its rivals."""
+        """Return the time to dial a waiting target; None while that depends on other targets."""
         target = targets[addr]
-        if target.try_after is None or not target.rivals:
+        if target.try_after is None or not (target.rivals or target.preferred):
             return target.try_after
         rivals = [targets[each] for each in target.rivals if each in targets]
-        if any(each.is_answering for each in rivals):
+        ahead = [targets[each] for each in target.preferred if each in targets]
+        if any(each.is_answering for each in (*ahead, *rivals)):
             return None
-        leaders = [each for each in rivals if _is_active(each, now)]
-        if not leaders or not self.follows(addr, target):
+        ahead += rivals if self.follows(addr, target) else ()
+        if not (leaders := [each for each in ahead if _is_active(each, now)]):
             return target.try_after
         last = max(leaders, key=lambda each: each.tried_at)
         if last.tried_at <= target.tried_at or last.progress is Progress.ADDED:

@@ -9,9 +9,10 @@ import anyio
 import pytest
 
 from tests.cni.calls.runtime import Pod
+from tests.lab.nat import public_address, put_behind_nat
 from tests.netns.kube import Cluster, add
-from tests.netns.kubernetes.nodes import event
-from tests.netns.support import netns
+from tests.netns.kubernetes.nodes import connected, event
+from tests.netns.support import http_get, netns
 from tests.waiting import until
 from weftnet.cni.install import CONFLIST
 from weftnet.lab.host import Host
@@ -58,6 +59,41 @@ async def test_three_nodes_start_at_once_on_an_empty_cluster(
             addresses = [add(cluster, *pair) for pair in zip(lab.hosts, pods, strict=False)]
             assert len(set(addresses)) == 3
             reach(pods[:3], addresses)
+
+
+@pytest.mark.parametrize("mode", ["WEFT_HOST_KEYS", "WEFT_NO_PASSWORD"])
+async def test_nodes_behind_nat_connect_by_an_external_ip(
+    tmp_path: Path, pods: list[Pod], mode: str
+) -> None:
+    """Only the server's NAT forwards ports, and not for the server itself."""
+    async with Lab(2, containers=0) as lab:
+        server, home = lab.hosts
+        cloud, _ = [await put_behind_nat(lab, [host]) for host in lab.hosts]
+        public = public_address(server)
+        inbound = f"type nat hook prerouting priority -100; iifname wan0 dnat to {server.address}"
+        await cloud.run("nft", f"table ip cloud {{ chain in {{ {inbound}; }}; }}")
+        to_api = f"type nat hook output priority -100; tcp dport 6443 dnat to {public}"
+        await home.run("nft", f"table ip proxy {{ chain out {{ {to_api}; }}; }}")
+        with Cluster(lab, tmp_path) as cluster:
+            for host in lab.hosts:
+                kinds = {"InternalIP": host.address, "ExternalIP": public_address(host)}
+                listed = [{"type": kind, "address": each} for kind, each in kinds.items()]
+                cluster.api.add_node(host.name, addresses=listed)
+            for host, environ in ((server, {"KUBE_PEERS": public}), (home, {})):
+                cluster.start(host, **environ, **{mode: "1"})
+                await cluster.serving(host)
+            addresses = [add(cluster, *pair) for pair in zip(lab.hosts, pods, strict=False)]
+            reach(pods[:2], addresses)
+            assert not await http_get(server, "/status/targets"), "it dials its own address"
+            assert "unreachable" not in await home.weft_status()
+
+            cluster.api.is_silent = True
+            await home.stop_weft()
+            cluster.start(home, **{mode: "1"})
+            await until(lambda: bool(home.pids("router")), "a router")
+            await home.wait_established(1)
+            await connected(home, server)
+            assert await http_get(home, "/status/targets") == f"{server.address}|{public}\n"
 
 
 async def test_the_api_is_unreachable(tmp_path: Path, pods: list[Pod]) -> None:

@@ -24,7 +24,7 @@ from weftnet.control.streams.planner import Link
 from weftnet.linux import open_files
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason, DialError
-from weftnet.mesh.endpoints import host_of
+from weftnet.mesh.endpoints import OR, host_of
 from weftnet.mesh.interface import Mesh
 from weftnet.options.node import MembershipOptions
 
@@ -361,14 +361,14 @@ def unreached(mesh: Mesh, *, has_peers_file: bool) -> Iterator[NodeWarning]:
             f"peer {peer.text} {what} ({peer.last_error})",
             remedy,
             peer.text,
-            about=(peer.text,),
+            about=(peer.text.partition(OR)[0],),
         )
     if len(found) > _EACH_MAX:
         yield NodeWarning(
             WarningCode.PEER_UNREACHABLE,
             f"{len(found) - _EACH_MAX} more peers are unreachable",
             "see 'weft status connections'",
-            about=tuple(each.text for each in found[_EACH_MAX:]),
+            about=tuple(each.text.partition(OR)[0] for each in found[_EACH_MAX:]),
         )
 
 
