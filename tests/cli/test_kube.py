@@ -61,7 +61,14 @@ def test_environment_of_weaves_manifest() -> None:
 
 
 @pytest.mark.parametrize(
-    "environ", [{"NO_MASQ_LOCAL": "perhaps"}, {"EXTRA_ARGS": "'"}, {"KUBE_PEERS": '"'}]
+    "environ",
+    [
+        {"NO_MASQ_LOCAL": "perhaps"},
+        {"NO_MASQ_CIDRS": "10.0.0.0/8,db.example"},
+        {"NO_MASQ_CIDRS": "192.0.2.1/24"},
+        {"EXTRA_ARGS": "'"},
+        {"KUBE_PEERS": '"'},
+    ],
 )
 def test_a_variable_that_cannot_be_read_is_named(environ: dict[str, str]) -> None:
     with pytest.raises(ConfigError, match=f"^{next(iter(environ))}: "):

@@ -48,6 +48,7 @@ GIVEN = dataclasses.replace(
     password="secret",
     ipalloc_range="",
     http_addr="",
+    no_masq_cidrs="192.0.2.0/24,2001:db8::/64",
     policy_domain_min_ttl=600,
     policy_resolvers="192.0.2.53,192.0.2.54",
 )

@@ -58,6 +58,9 @@ def node(directory: Path, *before: str, **environment: str) -> Iterator[subproce
     [
         ("reset --force --kubernetes", "", "uninstall.yaml"),
         ("stop", "plugin-dir config-dir db-prefix http-addr", "delete this pod"),
+        ("set --mtu 1400", "plugin-dir config-dir db-prefix http-addr control-socket", "ConfigMap"),
+        ("reload", "plugin-dir config-dir db-prefix http-addr control-socket", "ConfigMap"),
+        ("launch --detach", "plugin-dir config-dir", "ConfigMap"),
         ("hand-back", "http-addr", "kubectl debug"),
         ("setup-cni --uninstall", "http-addr", "uninstall.yaml"),
     ],

@@ -13,7 +13,7 @@ address that is mapped from it. For the syntax of SPEC, see :mod:`weftnet.host.a
 request without a SPEC means the default subnet. A POST that waits for an address is cancelled when
 its client disconnects.
 
-    400  the request is invalid
+    400  the request is invalid, or the next start of the node's pod would undo it
     503  the host or the allocator cannot meet the request now
 
 Ref: docs/protocol/packet-filter.md#exposed-addresses, docs/reference/http-api.md#rules;
@@ -23,7 +23,7 @@ vectors ``http_api_samples.json``.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import nullcontext, suppress
 from typing import Final
 
@@ -39,20 +39,28 @@ from weftnet.base.errors import ConfigError
 from weftnet.base.go.booleans import parse_bool
 from weftnet.base.ip import Family, Interface
 from weftnet.containers.local_networks import NetworkReferences
-from weftnet.host.address_spec import Access, parse_cidr, parse_specs
+from weftnet.host.address_spec import Access, AddressSpec, FixedAddress, parse_cidr, parse_specs
 from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.ipam.address import AddressError, Cidr
+from weftnet.kube_pod.refusals import refusal
 
 _JSON: Final = "application/json"
 _FIELDS: Final = ("addr", "network", "skipNAT", "outboundOnly", "fqdn")
 _CLIENT_GONE: Final = 499
 
 
-def routes(addresses: BridgeAddresses | None, networks: NetworkReferences | None) -> list[Route]:
-    """Return the routes. Without ``addresses`` there are none, and the paths respond with 404."""
+def routes(
+    addresses: BridgeAddresses | None,
+    networks: NetworkReferences | None,
+    of_pod: Sequence[AddressSpec] = (),
+) -> list[Route]:
+    """Return the routes. Without ``addresses`` there are none, and the paths respond with 404.
+
+    ``of_pod`` is what the node exposes at each start, if it runs in a pod.
+    """
     if addresses is None:
         return []
-    handlers = _Handlers(addresses, networks)
+    handlers = _Handlers(addresses, networks, of_pod)
     return [
         route("/expose/{ip}/{length}", handlers.expose_address, "POST"),
         route("/expose/{ip}/{length}", handlers.hide_address, "DELETE"),
@@ -65,24 +73,30 @@ def routes(addresses: BridgeAddresses | None, networks: NetworkReferences | None
 class _Handlers:
     """The handlers of the routes, one method each."""
 
-    def __init__(self, addresses: BridgeAddresses, networks: NetworkReferences | None) -> None:
-        self._addresses, self._networks = addresses, networks
+    def __init__(
+        self,
+        addresses: BridgeAddresses,
+        networks: NetworkReferences | None,
+        of_pod: Sequence[AddressSpec],
+    ) -> None:
+        self._addresses, self._networks, self._of_pod = addresses, networks, of_pod
 
     async def expose_address(self, request: Request) -> Response:
         """Expose the address in the path, without recording it in IPAM."""
         cidr = _cidr_of(request)
-        form = await _form(request)
+        form = await self._expose_form(request)
         await self._addresses.add(self._addresses.own, cidr, form.access)
         return Response(status_code=204)
 
     async def hide_address(self, request: Request) -> Response:
         """Hide the address in the path."""
-        await self._addresses.hide_address(_cidr_of(request))
+        await self._keep_gateway([FixedAddress(cidr := _cidr_of(request))])
+        await self._addresses.hide_address(cidr)
         return Response(status_code=204)
 
     async def expose(self, request: Request) -> Response:
         """Allocate addresses by their SPECs or networks, and expose them."""
-        form = await _form(request)
+        form = await self._expose_form(request)
         done: list[Interface] | None = None
         before = set(self._addresses.routed[self._addresses.own])
         chosen = self._named().exposing(form.networks) if form.networks else nullcontext(form.specs)
@@ -99,6 +113,7 @@ class _Handlers:
         """Hide addresses by their SPECs or networks, and release them."""
         form = await _form(request)
         specs = self._named().specs_of(form.networks) if form.networks else form.specs
+        await self._keep_gateway(specs)
         networks = self._networks
         is_client = networks is not None and networks.service.name in networks.service.clients()
         hidden = await self._addresses.hide(specs)
@@ -116,6 +131,18 @@ class _Handlers:
             for address, masquerade in self._addresses.routed[own].items()
         ]
         return Response(json_bytes(found, indent=4), media_type=_JSON)
+
+    async def _expose_form(self, request: Request) -> _Form:
+        form = await _form(request)
+        if self._of_pod and form.access in (Access.CLOSED, Access.ROUTED):
+            raise refusal("expose")
+        return form
+
+    async def _keep_gateway(self, hidden: Sequence[AddressSpec]) -> None:
+        """Refuse to hide the last of the addresses that one of the pod's requests stands for."""
+        for spec in self._of_pod:
+            if await self._addresses.would_hide(hidden, spec):
+                raise refusal("hide")
 
     def _named(self) -> NetworkReferences:
         if self._networks is None:

@@ -341,11 +341,12 @@ def _not_running(addresses: Sequence[HttpAddr]) -> NodeUnreachableError:
     """Return the error for a node that listens on none of its addresses."""
     from weftnet.cli import pod
     from weftnet.control.run_lock import RunLock
+    from weftnet.kube_pod.refusals import RESTART
 
     where = " and ".join(map(str, addresses))
     if pod.in_pod():
         text = f"the node does not respond at {where}; see 'kubectl logs' of this pod"
-        return NodeUnreachableError(f"{text}; {pod.RESTART}", EXIT_NOT_RUNNING)
+        return NodeUnreachableError(f"{text}; {RESTART}", EXIT_NOT_RUNNING)
     if in_container():
         text = f"the node does not respond at {where}; wait for its start, or see 'docker logs'"
         return NodeUnreachableError(text, EXIT_NOT_RUNNING)

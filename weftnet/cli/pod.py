@@ -1,20 +1,11 @@
-"""Detects a node in a Kubernetes pod, and refuses the commands that are meant for a host.
-
-In a pod, a command such as ``weft stop`` or ``weft reset`` would end the container that it runs in.
-Or it would do half of its work before the kubelet starts the node again.
-"""
+"""Detects a node in a Kubernetes pod, and refuses the commands that are meant for a host."""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Final
 
-from weftnet.base.errors import ConfigError
-from weftnet.kube_pod import spare
-
-UNINSTALL: Final = "to remove Weftnet, delete its manifest and apply uninstall.yaml"
-RESTART: Final = "to restart the node, delete this pod"
+from weftnet.kube_pod import refusals, spare
 
 
 def in_pod() -> bool:
@@ -31,13 +22,10 @@ def is_in_pod(pid: int) -> bool:
     return spare.VARIABLE.encode() in names or spare.STANDS_IN.encode() in names
 
 
-def refuse_in_pod(command: str, remedy: str) -> None:
+def refuse_in_pod(command: str) -> None:
     """Raise ConfigError, with the remedy, if this process runs in the DaemonSet's pod."""
     if in_pod():
-        raise ConfigError(
-            f"{command}: this is the node's own pod, which the kubelet keeps running, so nothing "
-            f"was changed; {remedy}"
-        )
+        raise refusals.refusal(command)
 
 
 def _words(pid: int, name: str) -> list[bytes]:

@@ -20,7 +20,7 @@ from collections.abc import AsyncIterator, Collection, Container, Iterable, Set
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
-from ipaddress import IPv4Address, IPv4Interface
+from ipaddress import IPv4Address, IPv4Interface, ip_network
 from typing import Final
 
 import anyio
@@ -114,6 +114,7 @@ class HostSettings(msgspec.Struct, frozen=True):
     router_port: int = DEFAULT_PORT
     control_ports: tuple[int, ...] = (DEFAULT_HTTP_PORT,)
     no_masq_local: bool = False
+    no_masq_cidrs: tuple[Network, ...] = ()
     expect_npc: bool = False
     pods_to_router: bool = False
     docker_bridge: str = ""
@@ -136,6 +137,7 @@ class HostSettings(msgspec.Struct, frozen=True):
             router_port=options.port,
             control_ports=control_ports,
             no_masq_local=options.no_masq_local,
+            no_masq_cidrs=tuple(map(ip_network, options.no_masq_cidrs.replace(",", " ").split())),
             expect_npc=options.expect_npc,
             pods_to_router=options.allow_pods_to_router,
             docker_bridge=options.docker_bridge,
@@ -158,6 +160,7 @@ class HostSettings(msgspec.Struct, frozen=True):
             bridge=self.bridge,
             has_prefix=self.plan.prefix is not None,
             no_masq_local=self.no_masq_local,
+            no_masq_cidrs=self.no_masq_cidrs,
             control_ports=self.control_ports,
             router_port=self.router_port,
             pods_to_router=self.pods_to_router,

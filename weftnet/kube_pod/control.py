@@ -150,6 +150,7 @@ class KubeControl(Control):
     ) -> None:
         self._networks = settings.networks
         self._guard = guard
+        self._pod_settings = settings
         copy = Path(f"{options.control_socket}.passwords")
         self._stored = StoredSettings(os.environ, copy, has_keys=options.host_keys)
         options = dataclasses.replace(options, host_keys=has_keys)
@@ -227,19 +228,16 @@ class KubeControl(Control):
 
     def services(self) -> Services:
         """Return the services of this node, with network policy."""
+        services = super().services()._replace(pod=self._pod_settings)
         if self._policy is None:
-            return super().services()
+            return services
         from weftnet.api.policy import DenialAccess
 
         part = self._policy
-        return (
-            super()
-            .services()
-            ._replace(
-                policy=part.service,
-                denials=DenialAccess(part.service.denials, part.cluster_denials),
-                policy_queries=part.queries,
-            )
+        return services._replace(
+            policy=part.service,
+            denials=DenialAccess(part.service.denials, part.cluster_denials),
+            policy_queries=part.queries,
         )
 
     async def observe(self, macs_max: int) -> NodeView:

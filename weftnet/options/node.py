@@ -12,9 +12,10 @@ Ref: docs/reference/commands.md#weft-launch.
 """
 
 import socket
+from collections.abc import Callable
 from dataclasses import field
 from functools import partial
-from ipaddress import IPv6Address, ip_address
+from ipaddress import IPv6Address, ip_address, ip_network
 from pathlib import Path
 from typing import Any, Final
 
@@ -41,12 +42,12 @@ _RANGE: Final = rf"^(({_OCTET}\.){{3}}{_OCTET}/([1-9]|[12][0-9]|30))?$"
 _RANGE6: Final = "^([0-9A-Fa-f]{1,4}:[0-9A-Fa-f:]*:[0-9A-Fa-f]{0,4}/([1-9]|[1-8][0-9]|9[0-6]))?$"
 
 
-def _ip_addresses(text: str) -> str:
-    """Check IP addresses that commas or spaces separate, and return them joined by commas."""
+def _listed(parse: Callable[[str], object], what: str, text: str) -> str:
+    """Check items that commas or spaces separate, and return them joined by commas, each once."""
     try:
-        return ",".join(str(ip_address(each)) for each in text.replace(",", " ").split())
+        return ",".join(dict.fromkeys(str(parse(each)) for each in text.replace(",", " ").split()))
     except ValueError as err:
-        raise ConfigError(f"{err}; give IP addresses, separated by commas") from err
+        raise ConfigError(f"{err}; give {what}, separated by commas") from err
 
 
 def _field(option: Option) -> Any:
@@ -532,6 +533,22 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
         pod="NO_MASQ_LOCAL",
         pod_default=True,
     )
+    no_masq_cidrs: str = _host(
+        "--no-masq-cidrs",
+        "",
+        "Do not masquerade traffic from exposed subnets to these IPv4 and IPv6 networks. They "
+        "then need a route to the containers.",
+        metavar="CIDR,...",
+        check=partial(_listed, ip_network, "CIDRs such as 192.0.2.0/24"),
+        pod="NO_MASQ_CIDRS",
+        chart=Chart(
+            "noMasqCIDRs",
+            "Destinations that see the pods' own addresses, because traffic to them is not "
+            "masqueraded. They need a route to the pods' range.",
+            {"pattern": "^[0-9A-Fa-f:.]+(/[0-9]{1,3})?$"},
+            separator=",",
+        ),
+    )
     expect_npc: bool = _host(
         "--expect-npc", False, "Leave network policy to an external controller, such as weave-npc."
     )
@@ -563,7 +580,7 @@ class ControlOptions(IpamOptions, MembershipOptions, NameOptions):
         "Also trust these DNS servers, besides the cluster's, to resolve the domainNames of "
         "policy rules.",
         metavar="IP,...",
-        check=_ip_addresses,
+        check=partial(_listed, ip_address, "IP addresses"),
         pod="POLICY_RESOLVERS",
         chart=Chart("policy.resolvers", schema=_IP_SCHEMA, separator=","),
     )

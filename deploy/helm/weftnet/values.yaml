@@ -17,6 +17,9 @@ range: ""
 range6: ""
 # The IP families of the pods' addresses: ipv4, ipv6 or both. The default is both if range6 is set, and ipv4 otherwise.
 ipFamilies: ""
+# Destinations that see the pods' own addresses, because traffic to them is not masqueraded. They need a route to the
+# pods' range.
+noMasqCIDRs: []
 # The pods' MTU. With 0 it is derived from the hosts' interfaces.
 mtu: 0
 # The most threads that forward and encrypt frames. With 0, one for each CPU, within the container's CPU limit.

@@ -133,7 +133,7 @@ def setup_cni(
 
     if in_container():
         raise ConfigError("setup-cni: a node's container serves Docker only; install the package")
-    pod.refuse_in_pod("setup-cni", f"the node writes the CNI files itself; {pod.UNINSTALL}")
+    pod.refuse_in_pod("setup-cni")
     directory = writable_plugin_dir("setup-cni", plugin_dir)
     into = install.Installed()
     usual = None if plugin_dir else install.PODMAN_DIRECTORIES[0]

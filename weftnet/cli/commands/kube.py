@@ -148,7 +148,10 @@ def _options(environ: Mapping[str, str]) -> Iterator[str]:
     for option in (each for each in DECLARED if each.name and each.pod):
         read = read_flag if option.kind is bool else read_text
         if value := computed.get(option.pod, read(option, environ)):
-            yield from option.words(value)
+            try:  # The parser would check the text too, but would name the option.
+                yield from option.words(option.validate(value) if option.check else value)
+            except ConfigError as err:
+                raise ConfigError(f"{option.pod}: {err}") from err
 
 
 def _words(option: Option, environ: Mapping[str, str]) -> list[str]:

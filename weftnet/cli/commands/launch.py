@@ -114,8 +114,10 @@ def launch(options: LaunchOptions, context: typer.Context) -> None:
     # additional node.
     has_stored = options.control_socket == DEFAULT_CONTROL_SOCKET and os.geteuid() == 0
     if options.detach:
+        from weftnet.cli import pod
         from weftnet.cli.launch.detach import detach
 
+        pod.refuse_in_pod("launch")
         take_password(options)
         detach(options, context, token, has_stored=has_stored)
     elif options.as_json:

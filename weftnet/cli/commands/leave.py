@@ -185,7 +185,7 @@ def reset(
     from weftnet.state.database import StateInUseError
     from weftnet.state.own_bridge import last_bridge
 
-    pod.refuse_in_pod("reset", f"to remove this host, drain and delete its Node; {pod.UNINSTALL}")
+    pod.refuse_in_pod("reset")
     node = Removal("reset", db_prefix, control_socket)
     require_stoppable("reset", control_socket, force=force)
     if sockets := client.unix_sockets(http_addr):
@@ -284,9 +284,7 @@ def hand_back(
     from weftnet.state.database import StateInUseError
     from weftnet.state.own_bridge import last_bridge
 
-    pod.refuse_in_pod(
-        "hand-back", "apply Weave Net's manifest, delete this pod, and run it by 'kubectl debug'"
-    )
+    pod.refuse_in_pod("hand-back")
     files = HostFiles.of(host_root, PROC)
     node = Removal("hand-back", files.path(db_prefix), Path(files.path(str(control_socket))))
     if kubernetes and RunLock(node.control_socket).holder() is not None:

@@ -264,7 +264,7 @@ def stop(control_socket: opt.ControlSocket = DEFAULT_CONTROL_SOCKET) -> None:
     from weftnet.cli.commands.stop import refuse_if_container, refuse_if_unsupervised
     from weftnet.cli.commands.stop import stop as stop_launched
 
-    pod.refuse_in_pod("stop", f"{pod.RESTART}; {pod.UNINSTALL}")
+    pod.refuse_in_pod("stop")
     refuse_if_container(control_socket)
     if not stop_launched(control_socket, lambda line: print(line, file=sys.stderr)):
         refuse_if_unsupervised(control_socket)

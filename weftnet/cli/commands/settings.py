@@ -20,6 +20,7 @@ import typer
 
 from weftnet.base.errors import ConfigError, OptionError
 from weftnet.cli import options as opt
+from weftnet.cli import pod
 from weftnet.cli.hints import refuse_tokens, similar
 from weftnet.cli.launch import converge, running, service, split_units
 from weftnet.cli.launch.arguments import Words, given, options_of, parse, storable, typed_in
@@ -88,8 +89,10 @@ def set_options(
     as_json: opt.AsJson = False,
 ) -> None:
     """Change single options and peers, or show them all."""
+    if is_change := words or unset or remove_peer:
+        pod.refuse_in_pod("set")
     _forget_variables()
-    if not (words or unset or remove_peer):
+    if not is_change:
         _show(as_json)
         return
     context = parse(words or [])
@@ -123,6 +126,7 @@ def set_options(
 @app.command(help=_RELOAD)
 def reload() -> None:
     """Apply the settings file and the installed release to the running node."""
+    pod.refuse_in_pod("reload")
     is_in_unit = ENV_FILE_VARIABLE in os.environ and "MAINPID" in os.environ
     if not is_in_unit:
         service.enter_host_mounts()

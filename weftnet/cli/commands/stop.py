@@ -15,6 +15,7 @@ from weftnet.base.errors import AccessDeniedError, ConfigError
 from weftnet.base.node_container import in_container
 from weftnet.cli import pod
 from weftnet.control.run_lock import RunLock
+from weftnet.kube_pod.refusals import UNINSTALL
 from weftnet.linux.lock_holder import removed_lock_holder
 from weftnet.linux.syscalls import pidfd_open, pidfd_send_signal
 
@@ -74,7 +75,7 @@ def require_stoppable(command: str, control_socket: Path, *, force: bool = False
     elif in_container(pid) and not in_container():
         reason = "the node runs in a container; run this command there, by 'docker exec'"
     elif not force and pod.is_in_pod(pid):
-        reason = f"the node runs in a pod, and the kubelet would start it again; {pod.UNINSTALL}"
+        reason = f"the node runs in a pod, and the kubelet would start it again; {UNINSTALL}"
     else:
         return
     raise ConfigError(f"{command}: {reason}")

@@ -254,6 +254,11 @@ class AddressCore:
                     await self.hide_address(address)
         return gone
 
+    async def matching(self, specs: Iterable[AddressSpec]) -> set[Interface]:
+        """Return the addresses that :meth:`hide` would hide."""
+        found = [address for spec in specs for address in await self._matching(spec)]
+        return {each for address in found for each in self._with_siblings(address)}
+
     async def hide_address(self, address: Interface) -> None:
         """Remove an address together with its mapped address, its rules and its record.
 

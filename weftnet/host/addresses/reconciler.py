@@ -197,6 +197,11 @@ class BridgeAddresses:
         async with self._env.exclusive():
             return await self._core.hide(specs)
 
+    async def would_hide(self, specs: Iterable[AddressSpec], whole: AddressSpec) -> bool:
+        """Return whether :meth:`hide` of ``specs`` would leave no address for ``whole``."""
+        async with self._env.exclusive():
+            return await self._core.matching([whole]) <= await self._core.matching(specs)
+
     async def hide_address(self, address: Interface) -> None:
         """Hide one address. Its record is released even if the address is not exposed."""
         async with self._env.exclusive():

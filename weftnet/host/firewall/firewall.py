@@ -424,7 +424,7 @@ class Firewall:
             rules.host_addresses,
             rules.ports,
             port_security=rules.port_security,
-            no_masq_local=rules.no_masq_local,
+            no_masq_local=rules.no_masq_local or bool(rules.no_masq_cidrs),
         )
 
     def _fill_sets(self, family: str) -> list[Command]:

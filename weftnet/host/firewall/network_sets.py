@@ -54,7 +54,7 @@ HOST: Final = "host-addresses"
 #: is empty if this host has none. ABSENT has the custom subnets that only other hosts have.
 RANGES, ABSENT = "ranges", "absent"
 #: The addresses of this host's containers, in the tables ip and ip6. The set is filled only with
-#: ``--no-masq-local``, and does not depend on isolated networks.
+#: ``--no-masq-local`` or ``--no-masq-cidrs``, and does not depend on isolated networks.
 LOCAL: Final = "local-containers"
 #: The solicited-node groups of NAMED.
 SOLICITED: Final = "solicited"

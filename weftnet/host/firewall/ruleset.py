@@ -17,6 +17,7 @@ docs/protocol/packet-filter.md#tables; ``man 5 libnftables-json``.
 
 from __future__ import annotations
 
+import itertools
 import socket
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
@@ -123,6 +124,7 @@ class HostRules:
     """The desired state of a bridge's packet filter.
 
     - ``no_masq_local``: true if packets to the containers in ``ports`` are not masqueraded.
+    - ``no_masq_cidrs``: the destinations to which exposed subnets are not masqueraded.
     - ``control_ports``: TCP ports of the HTTP API on 127.0.0.1.
     - ``router_port``: the port of the mesh and the data path. VXLAN uses the next port.
     - ``other_routers``: address and port of each neighbour whose port is not ``router_port``.
@@ -161,6 +163,7 @@ class HostRules:
     bridge: str = DEFAULT_BRIDGE
     exposed: tuple[Exposed, ...] = ()
     no_masq_local: bool = False
+    no_masq_cidrs: tuple[Network, ...] = ()
     control_ports: tuple[int, ...] = (DEFAULT_HTTP_PORT,)
     router_port: int = DEFAULT_PORT
     other_routers: tuple[tuple[str, int], ...] = ()
@@ -325,6 +328,8 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
         # Reject before NAT, because the reset for a bridged packet is sent back untranslated.
         for name, hook in (("revoked", "prerouting"), ("revoked-local", "output")):
             yield name, hook, "filter", _CONNTRACK + 1, _revoked(family)
+    if transit := list(_transit(rules, family)):
+        yield "transit", "prerouting", "filter", _RAW, iter(transit)
     if family in rules.untracked:
         yield "arriving", "prerouting", "filter", _RAW, _arriving(rules, family)
         yield "leaving", "output", "filter", _RAW, _leaving(rules, family)
@@ -341,10 +346,38 @@ def _postrouting(rules: HostRules, family: Family) -> _Rules:
     if rules.no_masq_local:
         is_local = match(payload(family.nft, "daddr"), f"@{LOCAL}")
         yield "no masquerade to local containers", [is_local, RETURN]
+    yield from _unmasqueraded(rules, family, RETURN)
     for inside in masqueraded:
         yield f"multicast from {inside}", [saddr(inside), daddr(MULTICAST[family]), RETURN]
         yield f"masquerade to {inside}", [saddr(inside, "!="), daddr(inside), MASQUERADE]
         yield f"masquerade from {inside}", [saddr(inside), daddr(inside, "!="), MASQUERADE]
+
+
+def _exemptions(rules: HostRules, family: Family) -> Iterator[tuple[Network, Network]]:
+    """Yield each pair of an exposed subnet and a destination to which it is not masqueraded."""
+    outside = [each for each in rules.no_masq_cidrs if Family.of(each) is family]
+    return itertools.product(_outbound(rules, family).exposed, outside)
+
+
+def _unmasqueraded(rules: HostRules, family: Family, verdict: Command) -> _Rules:
+    leaving = [meta("iifname", rules.bridge), meta("oifname", rules.bridge, "!=")]
+    for inside, outside in _exemptions(rules, family):
+        yield f"{inside} to {outside}", [*leaving, saddr(inside), daddr(outside), verdict]
+
+
+def _transit(rules: HostRules, family: Family) -> _Rules:
+    """Yield the rules for packets from ``no_masq_cidrs`` to the containers of other hosts.
+
+    Such a container sends through its own host, so this host sees only one direction. Conntrack
+    would take a reply for a new connection, which is masqueraded, or for an invalid packet, which
+    kube-proxy drops.
+    """
+    own = (each.ip for each in rules.host_addresses if Family.of(each) is family)
+    is_remote = [match(payload(family.nft, "daddr"), f"@{LOCAL}", "!=")]
+    is_remote += (daddr(each, "!=") for each in own)
+    for inside, outside in _exemptions(rules, family):
+        arriving = [meta("iifname", rules.bridge, "!="), saddr(outside), saddr(inside, "!=")]
+        yield f"{outside} to {inside}", [*arriving, daddr(inside), *is_remote, NOTRACK]
 
 
 def _published_in(rules: HostRules, family: Family) -> list[Published]:
@@ -520,6 +553,7 @@ def _forward(rules: HostRules, family: Family) -> _Rules:
     if not is_delegated:
         for network in outbound.exposed:
             yield f"exposed {network}", [into, daddr(network), ACCEPT]
+    yield from _unmasqueraded(rules, family, ACCEPT)
     elsewhere = meta("oifname", rules.bridge, "!=")
     not_named = [gateway.not_from_named] if gateway else []
     for inside in _masqueraded(rules, family):

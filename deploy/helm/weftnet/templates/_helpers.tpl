@@ -132,6 +132,7 @@ securityContext:
 {{- if .Values.range }}{{ $_ := set $set "IPALLOC_RANGE" .Values.range }}{{ end }}
 {{- if .Values.range6 }}{{ $_ := set $set "IPALLOC_RANGE6" .Values.range6 }}{{ end }}
 {{- if .Values.ipFamilies }}{{ $_ := set $set "IP_FAMILIES" .Values.ipFamilies }}{{ end }}
+{{- if .Values.noMasqCIDRs }}{{ $_ := set $set "NO_MASQ_CIDRS" (join "," .Values.noMasqCIDRs) }}{{ end }}
 {{- if eq (toString (.Values.policy).audit) "true" }}{{ $_ := set $set "POLICY_AUDIT" 1 }}{{ end }}
 {{- if eq (toString (.Values.policy).ownNode) "true" }}{{ $_ := set $set "POLICY_OWN_NODE" 1 }}{{ end }}
 {{- if eq (toString (.Values.policy).endConnections) "true" }}{{ $_ := set $set "POLICY_END_CONNECTIONS" 1 }}{{ end }}
