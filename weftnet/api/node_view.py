@@ -24,6 +24,7 @@ from weftnet.contract.members import MembersView
 from weftnet.contract.networks import NamedNetwork, NetworkEndpoint
 from weftnet.contract.status import ConnectionRecord, PeerRecord, Restart
 from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.host.firewall.drops import Drops
 from weftnet.host.service import HostView
 from weftnet.ipam.status import AllocatorState, IpamStatus, IpamView
 from weftnet.nameserver.status import NamesView
@@ -119,6 +120,7 @@ class NodeView(msgspec.Struct, frozen=True):
     containers: AttachmentsView | None = None
     names: NamesView | None = None
     policy: PolicyView | None = None
+    drops: Drops = msgspec.field(default_factory=Drops)
     limits_floods: bool = False
     docker: DriverView | None = None
     #: None if the node has no networks by name.

@@ -15,12 +15,15 @@ from msgspec.structs import replace
 
 from weftnet.api.node_view import KnownNetworks, MembershipView, NodeView, Observe
 from weftnet.base.address_plan import AddressPlan
+from weftnet.base.threads import run_in_thread
 from weftnet.containers.service import ContainerService
 from weftnet.contract.warnings import not_writable
 from weftnet.control.floods import FloodService
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.membership.opening import MemberSource
 from weftnet.control.ping.queries import PeerQueries
+from weftnet.host.firewall import drops
+from weftnet.host.firewall.ruleset import table_name
 from weftnet.host.range_watch import RangeWatch
 from weftnet.host.service import HostService
 from weftnet.ipam.service import IpamService
@@ -75,6 +78,9 @@ class Subsystems:
 
     async def complete(self, view: NodeView) -> NodeView:
         """Return ``view`` with the state of all subsystems, taken at one moment."""
+        records = self.containers.attachments.registry.records
+        names = {each.host_ifname: each.label or each.container[:12] for each in records}
+        dropped = await run_in_thread(drops.read, table_name(self.options.bridge), names)
         known = None
         if (networks := self.networks) is not None:
             await networks.until_stored()  # The status must not show what a crash would lose.
@@ -93,6 +99,7 @@ class Subsystems:
             containers=self.containers.view(),
             docker=None if self.docker is None else self.docker.view(),
             names=None if self.names is None else self.names.view(),
+            drops=dropped,
             limits_floods=self.floods.is_active,
         )
 

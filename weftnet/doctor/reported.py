@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import shutil
+from collections import Counter
+from collections.abc import Iterator
 from typing import Any
 
 import msgspec
 
+from weftnet.base.text import list_some
 from weftnet.contract import flow_cache
 from weftnet.contract.docker import DriverView
 from weftnet.contract.offloads import refusals
@@ -18,7 +21,7 @@ def with_report(node: dict[str, Any], host_checks: list[Check]) -> list[Check]:
     """Return the host's checks, followed by the checks that only the node's report provides."""
     checks = [*host_checks, *_docker_driver(node), *_host_keys(node)]
     checks += _node_warnings(node, checks)
-    return [*checks, *_offloads(node), *_fast_path(node), *_flow_cache(node)]
+    return [*checks, *_drops(node), *_offloads(node), *_fast_path(node), *_flow_cache(node)]
 
 
 def _node_warnings(node: dict[str, Any], checks: list[Check]) -> list[Check]:
@@ -57,6 +60,17 @@ def _docker_driver(node: dict[str, Any]) -> list[Check]:
         return faults
     remedy = "start Docker; if it runs, let it listen on /var/run/docker.sock"
     return faults or [either(driver.connected, name, driver.summary, driver.summary, WARN, remedy)]
+
+
+def _drops(node: dict[str, Any]) -> Iterator[Check]:
+    """Report the recent drops of the node's protections. They are no fault of the host."""
+    drops = node.get("Drops") or {}
+    if senders := Counter[str](drops.get("PortSecurity")).most_common():
+        who = list_some([f"{name} ({count})" for name, count in senders])
+        yield Check("port security", OK, f"dropped frames with a foreign source, sent by {who}")
+    if count := drops.get("RouterPorts"):
+        detail = f"dropped packets from containers to a router's port outside the overlay: {count}"
+        yield Check("router ports", OK, detail)
 
 
 def _offloads(node: dict[str, Any]) -> list[Check]:

@@ -8,6 +8,7 @@ from tests.host.firewall.tables import filled_table
 from tests.native.namespace import in_new_netns
 from tests.policy.kernel import transact
 from tests.policy.wire import Probe, RealPodBridge, Station, packet
+from weftnet.host.firewall import drops
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import HostRules
 
@@ -35,6 +36,9 @@ def test_only_a_port_without_an_address_may_send_dhcp_from_the_zero_address() ->
         assert not passes(wire, "pod", NONE)
         assert passes(wire, "client", NONE)
         assert not passes(wire, "client", NONE, OTHER)
+        assert not passes(wire, "client", OWN)
+        names = {name: name for name in PORTS}
+        assert drops.read("weave", names).port_security == {"client": 1}, "DHCP is no offence"
 
 
 @in_new_netns

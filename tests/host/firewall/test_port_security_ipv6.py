@@ -12,6 +12,7 @@ from tests.host.firewall.tables import filled_table
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.wire import RealPodBridge
+from weftnet.host.firewall import drops
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft
@@ -144,7 +145,13 @@ def test_a_container_sends_and_advertises_only_its_own_addresses() -> None:
         apply(HostRules(ports=PORTS, has_prefix=True))
         assert passing(wire) == passing(wire, "81000000") == set(CASES)
         apply(HostRules(ports=PORTS, has_prefix=True, port_security=True))
+        # as from a container that runs its own network manager, with a random link-local address
+        sent = frame("fe80::1234", icmp(133, bytes(4) + b"\1\1" + MAC))
+        groups = (IPv6Address(each).packed for each in ("ff02::2", "ff02::16", "ff02::1:2"))
+        assert not wire.exchange(("pod", sent[:38] + each + sent[54:]) for each in groups)["other"]
+        assert not drops.read("weave", {"pod": "pod"}).port_security
         assert passing(wire) == set(ALLOWED)
+        assert drops.read("weave", {"pod": "pod"}).port_security == {"pod": len(REFUSED)}
         assert passing(wire, "81000000") == set(ALLOWED)
         assert not passing(wire, "88a80000 81000000")
 

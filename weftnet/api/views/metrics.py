@@ -35,6 +35,7 @@ from weftnet.contract.ipc import RouterReport
 from weftnet.contract.members import MembersView
 from weftnet.contract.status import ConnectionRecord, DirectPath, RouteKind
 from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
+from weftnet.host.firewall.drops import Drops
 from weftnet.host.service import HostView
 from weftnet.ipam.status import IpamView
 from weftnet.nameserver.status import NamesView
@@ -75,6 +76,7 @@ class _Node(Collector):
             yield from _members(self._view.members)
         if self._view.host is not None:
             yield from host_metrics(self._view.host)
+            yield from _protections(self._view.drops)
         if self._view.policy is not None:
             yield from policy_metrics(self._view.policy)
         if self._view.report is not None:
@@ -536,6 +538,24 @@ def host_metrics(view: HostView) -> Iterator[Metric]:
         "weft_exposed_addresses",
         "IP addresses that the host has on the overlay's bridge, such as those from weft expose.",
         value=len(view.exposed),
+    )
+
+
+def _protections(drops: Drops) -> Iterator[Metric]:
+    family = CounterMetricFamily(
+        "weft_port_security_drops",
+        "Frames of this container or pod that port security has dropped. The series ends with its "
+        "sender, or an hour after the last drop.",
+        labels=("sender",),
+    )
+    for name, count in drops.port_security.items():
+        family.add_metric((printable(name),), count)
+    yield family
+    yield _counter(
+        "weft_router_port_drops",
+        "Packets from containers that were dropped because they went to a router's port outside "
+        "the overlay. The count restarts an hour after the last drop.",
+        drops.router_ports,
     )
 
 

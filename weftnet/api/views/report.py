@@ -7,7 +7,7 @@ endpoints below ``/status`` show an empty list as ``[]``.
 Weftnet adds these keys, among others:
 
 * at the top level: Warnings, WarningDetails, Pids, UptimeSeconds, Capture, Loops, MTU,
-  BridgeRepairs, Sequence, Counters, Forwarders, Restarts;
+  BridgeRepairs, Sequence, Counters, Drops, Forwarders, Restarts;
 * in Router: MACsTotal, MessagesIgnored, UnicastsLost;
 * in each connection: Name and all keys after it.
 
@@ -75,6 +75,7 @@ def build(view: NodeView) -> dict[str, Any]:
         "BridgeRepairs": report.bridge_repairs if report else None,
         "Sequence": {"Control": view.snapshot.seq, "Router": report.seq if report else None},
         "Counters": _counters(report.counters) if report else {},
+        "Drops": msgspec.to_builtins(view.drops),
         "Forwarders": forwarders(view),
         "Restarts": list(view.restarts),
     }

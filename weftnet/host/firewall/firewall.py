@@ -33,6 +33,7 @@ from weftnet.base.threads import run_in_thread
 from weftnet.host.firewall import (
     bridge_table,
     direct_access,
+    drops,
     firewalld,
     flush_rules,
     missing_parts,
@@ -114,15 +115,17 @@ def refill_table(old: list[Command], new: list[Command]) -> list[Command]:
 
     The transaction keeps the existing chains, unless the new table lacks one of them. The reason is
     that deleting a base chain makes the kernel drop the packets in all netfilter queues of the
-    namespace, such as the DNS responses that network policy reads.
+    namespace, such as the DNS responses that network policy reads. It also keeps the counters of
+    :mod:`weftnet.host.firewall.drops`.
     """
     if any(chain not in _added(new, "chain") for chain in _added(old, "chain")):
         return new
+    kept = [{"add": {"set": each}} for each in _added(old, "set") if each["name"] == drops.SET]
     sets = ({key: each[key] for key in ("family", "table", "name")} for each in _added(old, "set"))
     return [
         {"flush": {"table": _added(old, "table")[0]}},
-        *({"delete": {"set": each}} for each in sets),
-        *(each for each in new if "add" in each),
+        *({"delete": {"set": each}} for each in sets if each["name"] != drops.SET),
+        *(each for each in new if "add" in each and each not in kept),
     ]
 
 

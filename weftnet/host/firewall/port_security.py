@@ -23,9 +23,9 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from weftnet.base.ip import Family
+from weftnet.host.firewall import drops, port_sets
 from weftnet.host.firewall import port_security_ipv6 as ipv6
-from weftnet.host.firewall import port_sets
-from weftnet.host.firewall.expressions import address_type, match, payload
+from weftnet.host.firewall.expressions import DROP, address_type, match, payload
 from weftnet.host.firewall.ports import Ports
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux import uapi
@@ -38,6 +38,8 @@ _PRIORITY: Final = -250
 _UNSPECIFIED: Final = "0.0.0.0"
 _BROADCAST: Final = "255.255.255.255"
 _DHCP_SERVER: Final = 67
+#: The groups of router solicitations, MLDv2 reports and DHCPv6 requests.
+_SETUP_GROUPS: Final = ("ff02::2", "ff02::16", "ff02::1:2")
 #: The EtherTypes of 802.1Q and 802.1ad.
 _VLAN_TAGS: Final = (uapi.ETH_P_8021Q, uapi.ETH_P_8021AD)
 _IIFNAME: Final[Command] = {"meta": {"key": "iifname"}}
@@ -53,7 +55,8 @@ def secure(where: Command, rules: HostRules) -> list[Command]:
         {"add": {"set": where | {"name": name, "type": kind}}}
         for name, kind in port_sets.TYPES.items()
     ]
-    chains = {CHAIN: list(_rules())}
+    commands.append(drops.add_set(where))
+    chains = {CHAIN: list(_rules()), port_sets.REFUSED: list(_refused())}
     if rules.has_prefix or any(port.addresses_in(Family.IPV6) for port in known.values()):
         commands += _ipv6_addresses(where, known)
         chains[CHAIN].append(ipv6.ENTRY)
@@ -76,7 +79,7 @@ def _rules() -> Iterator[tuple[str, list[Any]]]:
         "frames of other ports",
         [match(_IIFNAME, f"@{port_sets.SECURED}", "!="), {"accept": None}],
     )
-    drop: list[Command] = [{"counter": None}, {"drop": None}]
+    drop = port_sets.REFUSE
     yield "frames of another's MAC", [_not_own(payload("ether", "saddr"), port_sets.MACS), *drop]
     # The kernel skips only one VLAN tag to find the IP header, but a receiver strips any number of
     # tags with VLAN ID 0. Stacked tags would therefore bypass the address checks.
@@ -101,6 +104,14 @@ def _rules() -> Iterator[tuple[str, list[Any]]]:
         ],
     )
     yield "packets of another's address", [_not_own(source, port_sets.ADDRESSES), *drop]
+
+
+def _refused() -> Iterator[tuple[str, list[Any]]]:
+    """Yield the rules that drop a frame. They do not count what any host sends to set itself up."""
+    yield "from no address", [match(payload("ip", "saddr"), _UNSPECIFIED), DROP]
+    yield "IPv6 set-up", [match(payload("ip6", "daddr"), {"set": list(_SETUP_GROUPS)}), DROP]
+    yield "count for the port", [drops.COUNT]
+    yield "drop", [DROP]
 
 
 def _not_own(field: Command, name: str) -> Command:

@@ -25,6 +25,7 @@ from typing import Any, Final
 
 from weftnet.base.ip import Address, Family
 from weftnet.host.firewall.expressions import match, payload, transport_bytes
+from weftnet.host.firewall.port_sets import REFUSE
 from weftnet.host.firewall.ports import Port, Ports
 from weftnet.linux.packet_filter.nft import Command
 
@@ -50,7 +51,6 @@ _NONCE: Final = 14
 _IIFNAME: Final[Command] = {"meta": {"key": "iifname"}}
 _L4PROTO: Final[Command] = {"meta": {"key": "l4proto"}}
 _ACCEPT: Final[Command] = {"accept": None}
-_DROP: Final[list[Command]] = [{"counter": None}, {"drop": None}]
 
 
 def own_addresses(port: Port) -> list[Address]:
@@ -78,7 +78,7 @@ def _packets() -> Iterator[_Rule]:
     yield "solicitations from ::", [*unspecified, solicitations, _goto(_DISCOVERY)]
     yield "MLD from ::", [*unspecified, match(_TYPE, {"set": list(_MLD_REPORTS)}), _ACCEPT]
     is_other = match({"concat": [_IIFNAME, source]}, f"@{ADDRESSES_SET}", "!=")
-    yield "IPv6 of another's address", [is_other, *_DROP]
+    yield "IPv6 of another's address", [is_other, *REFUSE]
     offset = {"exthdr": {"name": "frag", "field": "frag-off"}}
     yield "later fragments", [_IS_IPV6, match(offset, 0, "!="), _ACCEPT]
     yield "other protocols", [match(_L4PROTO, socket.IPPROTO_ICMPV6, "!="), _ACCEPT]
@@ -91,28 +91,28 @@ def _discovery() -> Iterator[_Rule]:
     length = payload("ip6", "length")
     yield (
         "extension headers",
-        [match(payload("ip6", "nexthdr"), socket.IPPROTO_ICMPV6, "!="), *_DROP],
+        [match(payload("ip6", "nexthdr"), socket.IPPROTO_ICMPV6, "!="), *REFUSE],
     )
     to_routers = [match(_TYPE, _ROUTER_SOLICITATION), match(length, _ROUTER_LEN)]
     yield "router solicitations", [*to_routers, _ACCEPT]
     neighbours = match(_TYPE, {"set": [_SOLICITATION, _ADVERTISEMENT]})
     yield "no option", [neighbours, match(length, _NEIGHBOUR_LEN), _goto(_TARGETS)]
     yield "one option", [neighbours, match(length, _NEIGHBOUR_LEN + _OPTION_LEN), _goto(_OPTIONS)]
-    yield "router advertisements, redirects, more options", _DROP
+    yield "router advertisements, redirects, more options", REFUSE
 
 
 def _options(ports: Ports) -> Iterator[_Rule]:
     yield "nonce", [match(_OPTION_TYPE, _NONCE), _goto(_TARGETS)]
     macs = [(name, _octets(port)) for name, port in ports.items()]
     yield from _if_own("own MAC", _OPTION_MAC, macs, _goto(_TARGETS))
-    yield "discovery with another's MAC", _DROP
+    yield "discovery with another's MAC", REFUSE
 
 
 def _targets(ports: Ports) -> Iterator[_Rule]:
     yield "solicitations", [match(_TYPE, _SOLICITATION), _ACCEPT]
     own = [(name, each.packed) for name, port in ports.items() for each in own_addresses(port)]
     yield from _if_own("own address", _TARGET, own, _ACCEPT)
-    yield "advertisements of another's address", _DROP
+    yield "advertisements of another's address", REFUSE
 
 
 def _if_own(

@@ -12,6 +12,11 @@ from typing import Final
 from weftnet.base.ip import Family
 from weftnet.host.firewall.expressions import address_type
 from weftnet.host.firewall.ports import Port
+from weftnet.linux.packet_filter.nft import Command
+
+#: The chain that counts a frame for its port and drops it, and the statements that lead there.
+REFUSED: Final = "refused"
+REFUSE: Final[list[Command]] = [{"counter": None}, {"goto": {"target": REFUSED}}]
 
 SECURED: Final = "secured"
 MACS: Final = "own-macs"

@@ -27,6 +27,7 @@ from typing import Any, Final
 import msgspec
 
 from weftnet.base.ip import Address, Family, Interface, Network, join_host_port
+from weftnet.host.firewall import drops
 from weftnet.host.firewall.expressions import (
     ACCEPT,
     BRIDGED,
@@ -271,6 +272,7 @@ def replace_table(rules: HostRules, family: Family = Family.IPV4) -> list[Comman
         {"add": {"set": where | {"name": CLOSED_SET} | kind}},
         *_elements(where, CLOSED_SET, list(closed)),
         *add_sets(where, rules.isolation),
+        drops.add_set(where),
     ]
     for name, hook, chain_type, priority, content in _chains(rules, family):
         hooked = {"type": chain_type, "hook": hook, "prio": priority, "policy": "accept"}
@@ -587,6 +589,7 @@ def _to_other_routers(rules: HostRules, family: Family) -> _Rules:
             routed.append(meta("oifname", rules.bridge, "!="))
         for name, target in targets.items():
             yield f"{bridge} replies to ports of {name}", [*routed, *target, REPLY, ACCEPT]
+            yield f"count {bridge} to {name}", [*routed, *target, drops.COUNT]
             yield f"{bridge} to {name}", [*routed, *target, {"drop": None}]
 
 

@@ -113,18 +113,42 @@ def find_keys(family: str, table: str, name: str, keys: Iterable[bytes]) -> set[
     return found
 
 
+def read_packets(family: str, table: str, name: str) -> dict[bytes, int]:
+    """Return the packet count of each key in a set that rules fill. This call blocks.
+
+    Before version 1.0.6, nft ignores a counter in such a rule's JSON. An element then counts as 1.
+
+    Raises:
+        OSError: the kernel refused, or has no such set.
+    """
+    found = {}
+    for element in _dump(_head(family, table, name)):
+        key = _nested(element, uapi.NFTA_SET_ELEM_KEY, uapi.NFTA_DATA_VALUE)
+        path = (uapi.NFTA_SET_ELEM_EXPR, uapi.NFTA_EXPR_DATA, uapi.NFTA_COUNTER_PACKETS)
+        found[key] = int.from_bytes(_nested(element, *path)) or 1
+    return found
+
+
 def _read_elements(head: bytes) -> Iterator[tuple[bytes, bool, bytes]]:
+    for element in _dump(head):
+        first = _nested(element, uapi.NFTA_SET_ELEM_KEY, uapi.NFTA_DATA_VALUE)
+        last = _nested(element, uapi.NFTA_SET_ELEM_KEY_END, uapi.NFTA_DATA_VALUE)
+        yield first, _nested(element, uapi.NFTA_SET_ELEM_FLAGS) != _INTERVAL_END, last
+
+
+def _dump(head: bytes) -> Iterator[bytes]:
     with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
         for message in kernel.stream(_GET_ELEMENTS, head):
             attributes = read_attributes(message[HEADER.size + _GENERIC.size :])
             listed = attributes.get(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, b"")
-            for _, element in each_attribute(listed):
-                parts = read_attributes(element)
-                first, last = (
-                    bytes(read_attributes(parts.get(each, b"")).get(uapi.NFTA_DATA_VALUE, b""))
-                    for each in (uapi.NFTA_SET_ELEM_KEY, uapi.NFTA_SET_ELEM_KEY_END)
-                )
-                yield first, parts.get(uapi.NFTA_SET_ELEM_FLAGS) != _INTERVAL_END, last
+            yield from (bytes(element) for _, element in each_attribute(listed))
+
+
+def _nested(content: bytes, *path: int) -> bytes:
+    """Return the attribute at the end of a path of nested attributes; empty if it is missing."""
+    for kind in path:
+        content = bytes(read_attributes(content).get(kind, b""))
+    return content
 
 
 def _head(family: str, table: str, name: str) -> bytes:
