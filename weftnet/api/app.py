@@ -55,9 +55,10 @@ from weftnet.api.views.connections import own_connections, peer_paths
 from weftnet.api.views.printable import json_bytes, printable
 from weftnet.api.views.template import RenderError, Template
 from weftnet.base.threads import run_in_thread
+from weftnet.host.address_spec import AddressSpec
 from weftnet.host.service import HostService
 from weftnet.ipam.service import IpamService
-from weftnet.kube_pod.refusals import refusal
+from weftnet.options.pod_refusals import refusal
 
 MACS_MAX: Final = 100_000
 METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
@@ -99,7 +100,6 @@ class Commands(Protocol):
 
 if TYPE_CHECKING:
     from weftnet.api.ui import WebUi
-    from weftnet.kube_pod.settings import KubeSettings
     from weftnet.members.commands import MemberCommands
     from weftnet.nameserver.service import NameService
     from weftnet.policy.queries.live import LiveQueries
@@ -120,8 +120,8 @@ class Services(NamedTuple):
     * ``remove_networks``: the node is not a network driver for Docker.
     * ``networks``: the node lists no networks.
     * ``members``: the node signs no member list.
-    * ``pod``: the node does not run in a pod, where it refuses some changes.
 
+    ``of_pod`` is what a node in a pod exposes at each start. Such a node refuses some changes.
     For ``tracker``, see :func:`weftnet.api.ipam.routes`.
     """
 
@@ -139,7 +139,7 @@ class Services(NamedTuple):
     prove: doctor_routes.Prove | None = None
     networks: network_routes.NetworkHost | None = None
     members: MemberCommands | None = None
-    pod: KubeSettings | None = None
+    of_pod: Sequence[AddressSpec] = ()
 
 
 def build_app(observe: Observe, services: Services, named: Sequence[TcpAddr] = ()) -> Starlette:
@@ -148,14 +148,14 @@ def build_app(observe: Observe, services: Services, named: Sequence[TcpAddr] = (
     ``observe`` gathers the state of the node for each request. ``named`` are the TCP addresses
     that take changes.
     """
-    commands, pod = services.commands, services.pod
+    commands, in_pod = services.commands, bool(services.of_pod)
     bridge = None if services.host is None else services.host.addresses
     references = None if services.containers is None else services.containers.networks
     return _application(
         [
             *ipam_routes.routes(services.ipam, services.tracker, bridge),
             *attach_routes.routes(services.containers),
-            *host_routes.routes(bridge, references, pod.expose if pod else ()),
+            *host_routes.routes(bridge, references, services.of_pod),
             *names_routes.routes(services.names),
             *network_routes.routes(observe, services.networks),
             *member_routes.routes(observe, services.members),
@@ -165,8 +165,8 @@ def build_app(observe: Observe, services: Services, named: Sequence[TcpAddr] = (
             *_status_routes(observe),
             *_ui_routes(observe, services),
             route("/metrics", _metrics_handler(observe)),
-            route("/connect", _refuse("connect") if pod else _connect(commands), "POST"),
-            route("/forget", _refuse("forget") if pod else _forget(commands), "POST"),
+            route("/connect", _refuse("connect") if in_pod else _connect(commands), "POST"),
+            route("/forget", _refuse("forget") if in_pod else _forget(commands), "POST"),
             route("/docker/networks", _remove_networks(services), "DELETE"),
         ],
         [Middleware(Guard, named=named)],

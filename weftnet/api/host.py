@@ -42,7 +42,7 @@ from weftnet.containers.local_networks import NetworkReferences
 from weftnet.host.address_spec import Access, AddressSpec, FixedAddress, parse_cidr, parse_specs
 from weftnet.host.addresses.reconciler import BridgeAddresses
 from weftnet.ipam.address import AddressError, Cidr
-from weftnet.kube_pod.refusals import refusal
+from weftnet.options.pod_refusals import refusal
 
 _JSON: Final = "application/json"
 _FIELDS: Final = ("addr", "network", "skipNAT", "outboundOnly", "fqdn")

@@ -23,6 +23,9 @@ IPV6_MTU_MIN: Final = 1280
 #: The message with which the control and router processes refuse a peer's address.
 RECURSIVE_ROUTE: Final = "the route to the peer's address leads into the overlay itself"
 
+#: Separates the IP addresses of one host in the text of a configured peer, the preferred one first.
+OR: Final = "|"
+
 
 class Family(enum.Enum):
     """A version of IP, with its constants. ``str`` gives "IPv4" or "IPv6"."""

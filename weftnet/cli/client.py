@@ -341,7 +341,7 @@ def _not_running(addresses: Sequence[HttpAddr]) -> NodeUnreachableError:
     """Return the error for a node that listens on none of its addresses."""
     from weftnet.cli import pod
     from weftnet.control.run_lock import RunLock
-    from weftnet.kube_pod.refusals import RESTART
+    from weftnet.options.pod_refusals import RESTART
 
     where = " and ".join(map(str, addresses))
     if pod.in_pod():

@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from weftnet.kube_pod import refusals, spare
+from weftnet.kube_pod import spare
+from weftnet.options.pod_refusals import refusal
 
 
 def in_pod() -> bool:
@@ -25,7 +26,7 @@ def is_in_pod(pid: int) -> bool:
 def refuse_in_pod(command: str) -> None:
     """Raise ConfigError, with the remedy, if this process runs in the DaemonSet's pod."""
     if in_pod():
-        raise refusals.refusal(command)
+        raise refusal(command)
 
 
 def _words(pid: int, name: str) -> list[bytes]:

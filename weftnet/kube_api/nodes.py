@@ -17,8 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from weftnet.base.ip import Family
-from weftnet.mesh.endpoints import OR
+from weftnet.base.ip import OR, Family
 
 PATH: Final = "/api/v1/nodes"
 UNAVAILABLE: Final = "NetworkUnavailable"

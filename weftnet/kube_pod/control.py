@@ -150,7 +150,7 @@ class KubeControl(Control):
     ) -> None:
         self._networks = settings.networks
         self._guard = guard
-        self._pod_settings = settings
+        self._exposes = settings.expose
         copy = Path(f"{options.control_socket}.passwords")
         self._stored = StoredSettings(os.environ, copy, has_keys=options.host_keys)
         options = dataclasses.replace(options, host_keys=has_keys)
@@ -228,7 +228,7 @@ class KubeControl(Control):
 
     def services(self) -> Services:
         """Return the services of this node, with network policy."""
-        services = super().services()._replace(pod=self._pod_settings)
+        services = super().services()._replace(of_pod=self._exposes)
         if self._policy is None:
             return services
         from weftnet.api.policy import DenialAccess

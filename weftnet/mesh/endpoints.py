@@ -12,8 +12,6 @@ from typing import Final
 from weftnet.base.ip import Family, join_host_port, pack, split_host_port, unpack
 
 PORT: Final = re.compile(r"[0-9]{1,5}")
-#: Separates the IP addresses of one host in the text of a configured peer, the preferred one first.
-OR: Final = "|"
 #: The number of leading bytes of an IPv6 address that its host cannot choose freely.
 _SUBNET_LEN: Final = 8
 

@@ -17,10 +17,9 @@ from typing import Final
 import anyio
 
 from weftnet.base.errors import ConfigError
-from weftnet.base.ip import Family
+from weftnet.base.ip import OR, Family
 from weftnet.base.log import kv
 from weftnet.mesh.dialer import ConfiguredPeer, parse_peer_text
-from weftnet.mesh.endpoints import OR
 
 LOOK_UP_TIMEOUT_S: Final = 5.0
 #: Time to wait for a name's IPv6 addresses after its IPv4 addresses have arrived.

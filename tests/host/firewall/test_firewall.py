@@ -224,7 +224,7 @@ async def test_port_security_is_taken_by_the_kernel_and_watched() -> None:
     await firewall.apply(
         replace(firewall.rules, ports={"vethwepl0000001": PORTS["vethwepl0000001"]})
     )
-    assert rule_comments("bridge", "weave")[-6:] == [
+    assert rule_comments("bridge", "weave")[-10:-4] == [
         "frames of another's MAC",
         "stacked VLAN tags",
         "ARP of another's MAC",

@@ -91,7 +91,7 @@ def test_a_joined_bridge_keeps_its_sources() -> None:
     ]
 
 
-TO_ROUTERS = ("weave replies to ports of routers", "weave to routers")
+TO_ROUTERS = ("weave replies to ports of routers", "count weave to routers", "weave to routers")
 
 
 def test_nothing_is_exposed_at_first() -> None:
@@ -127,7 +127,7 @@ def test_exposed_subnets() -> None:
         "masquerade to 10.32.0.0/12",
         "masquerade from 10.32.0.0/12",
     ]
-    assert comments(rules, "forward")[3:5] == ["exposed 10.32.0.0/12", "exposed 10.2.0.0/16"]
+    assert comments(rules, "forward")[4:6] == ["exposed 10.32.0.0/12", "exposed 10.2.0.0/16"]
     assert {"masquerade": {"flags": "fully-random"}} in rule(rules, "masquerade to 10.32.0.0/12")
     elements = [
         each["add"]["element"]["elem"]
@@ -170,7 +170,7 @@ def test_input_protects_the_router() -> None:
     assert len(comments(HostRules(pods_to_router=True), "input")) == 3
     docker = HostRules(docker_bridge="docker0")
     assert "docker0 to router, udp" in comments(docker, "input")
-    assert comments(docker, "forward")[4:6] == ["docker0 to routers", "docker to overlay"]
+    assert comments(docker, "forward")[6:8] == ["docker0 to routers", "docker to overlay"]
 
 
 def test_forward_protects_the_routers_of_other_hosts() -> None:

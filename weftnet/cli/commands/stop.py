@@ -15,9 +15,9 @@ from weftnet.base.errors import AccessDeniedError, ConfigError
 from weftnet.base.node_container import in_container
 from weftnet.cli import pod
 from weftnet.control.run_lock import RunLock
-from weftnet.kube_pod.refusals import UNINSTALL
 from weftnet.linux.lock_holder import removed_lock_holder
 from weftnet.linux.syscalls import pidfd_open, pidfd_send_signal
+from weftnet.options.pod_refusals import UNINSTALL
 
 QUIET_S: Final = 1.0
 TIMEOUT_S: Final = 20.0

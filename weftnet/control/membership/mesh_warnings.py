@@ -13,7 +13,7 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.ip import Family, split_host_port
+from weftnet.base.ip import OR, Family, split_host_port
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName, format_peer
 from weftnet.base.text import list_some
@@ -24,7 +24,7 @@ from weftnet.control.streams.planner import Link
 from weftnet.linux import open_files
 from weftnet.mesh import events
 from weftnet.mesh.connection.close_reason import CloseReason, DialError
-from weftnet.mesh.endpoints import OR, host_of
+from weftnet.mesh.endpoints import host_of
 from weftnet.mesh.interface import Mesh
 from weftnet.options.node import MembershipOptions
 
