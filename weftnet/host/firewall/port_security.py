@@ -51,11 +51,11 @@ def secure(where: Command, rules: HostRules) -> list[Command]:
     A port whose MAC is not known is not restricted. The sets of ``port_sets`` are left empty.
     """
     known = {name: port for name, port in sorted(rules.ports.items()) if port.mac}
-    commands: list[Command] = [
+    commands = [drops.add_set(where)]
+    commands += [
         {"add": {"set": where | {"name": name, "type": kind}}}
         for name, kind in port_sets.TYPES.items()
     ]
-    commands.append(drops.add_set(where))
     chains = {CHAIN: list(_rules()), port_sets.REFUSED: list(_refused())}
     if rules.has_prefix or any(port.addresses_in(Family.IPV6) for port in known.values()):
         commands += _ipv6_addresses(where, known)
