@@ -45,6 +45,9 @@ def test_port_security(tmp_path: Path) -> None:
             until_sync(
                 lambda: "10.32.1.1" in subprocess.check_output(own, text=True), "its address"
             )
+            node.says("attach", "--pid", str(process.pid), "ip:10.32.7.7/24", "c1")
+            dropped = subprocess.check_output([*own[:-1], "dropped"], text=True)
+            assert "elements" not in dropped, "the announcement of a further address passes"
         finally:
             process.kill()
             process.wait()

@@ -317,10 +317,12 @@ class HostService:
         """
         known = self._isolation
         subnet = known and next(filter(None, map(known.subnet_of, port.addresses)), None)
-        if not subnet:
+        # Port security would drop the announcement of a further address, and count it as spoofed.
+        is_secured = self.settings.port_security and self._ports.get(name, port) != port
+        if not (subnet or (is_secured and port.mac)):
             yield
             return
-        if not self.settings.filters_packets:
+        if subnet and not self.settings.filters_packets:
             raise ConfigError(
                 f"cannot isolate the network {subnet}: this node does not manage the packet "
                 f"filter; launch it without --no-packet-filter and {BACKEND_VARIABLE}=none, or use "
@@ -329,9 +331,9 @@ class HostService:
         self._admitted[name] = port
         try:
             await self.require_rules(up_to_date=True)
-            await self._require_parts(
-                missing_parts.FOR_ISOLATION, "isolate", f"the network {subnet}"
-            )
+            if subnet:
+                parts = missing_parts.FOR_ISOLATION
+                await self._require_parts(parts, "isolate", f"the network {subnet}")
             yield
         finally:
             self._admitted.pop(name, None)
