@@ -29,7 +29,7 @@ from weftnet.host.firewall.ports import Published
 PROTOCOLS: Final = ("tcp", "udp", "sctp")
 
 
-class PortMapping(msgspec.Struct, frozen=True, omit_defaults=True):
+class PortMapping(msgspec.Struct, frozen=True):
     """Ports that a runtime wants published. The fields are named as in netavark's input.
 
     An empty ``host_ip`` means any address of the host.

@@ -246,6 +246,8 @@ class HostService:
         self.lans_changed = Signal[[]]()
         #: Emitted when the result of :meth:`can_isolate` may have changed.
         self.filter_changed = self._reconciler.missing_changed
+        self._reconciler.restored.connect(self._publisher.rules_were_missing)
+        self._reconciler.restored.connect(self._rules.request)
         self.flush_guard = self._reconciler.guard
         #: Number of settings of the bridge that had to be corrected.
         self.bridge_changes = 0

@@ -8,6 +8,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import signal
 import socket
 from base64 import b64encode
 from collections.abc import Callable
@@ -152,6 +153,22 @@ async def check_a_udp_flow_follows_its_port(site: Site) -> None:
         pod.delete()
 
 
+async def check_a_udp_flow_that_begins_in_a_reload(site: Site) -> None:
+    pod = site.pod("vpn")
+    pod.start(runtimeConfig={"portMappings": [mapping(51820, "udp")]})
+    tracking = "table ip other { chain in { type filter hook input priority 0; ct state new; }; }"
+    (control,) = site.node.pids("control")
+    os.kill(control, signal.SIGSTOP)
+    try:
+        await site.node.run("nft", f"delete table ip weave; {tracking}")
+        assert not site.answers(pod, 51820, UDP)()
+    finally:
+        os.kill(control, signal.SIGCONT)
+    await until(site.answers(pod, 51820, UDP), "the flow reaches the pod")
+    await site.node.run("nft", "delete table ip other")
+    pod.delete()
+
+
 async def check_services_come_first(site: Site, web: Workload) -> None:
     node, backend = site.node, site.pod("backend")
     rule = f"PREROUTING -d {node.address} -p tcp --dport 443 -j DNAT --to {backend.start()}:80"
@@ -209,6 +226,7 @@ async def test_host_ports(tmp_path: Path) -> None:
             await check_clients(site, web)
             await check_one_port_for_three_pods(site)
             await check_a_udp_flow_follows_its_port(site)
+            await check_a_udp_flow_that_begins_in_a_reload(site)
             await check_services_come_first(site, web)
             await check_an_update(site, web)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import AsyncIterator, Collection, Iterator
 from contextlib import asynccontextmanager
-from functools import cache
+from functools import cache, partial
 from typing import Final
 
 import anyio
@@ -35,6 +35,7 @@ class Publisher:
       rules that block such access are installed.
     - The kernel translates every datagram of a UDP flow in the same way as the first one. So when a
       port gets a new target, its conntrack entries are deleted, or they would keep the old target.
+      Likewise, a flow that has begun while the rules were missing would never be translated.
     """
 
     def __init__(self, bridge: str) -> None:
@@ -44,7 +45,12 @@ class Publisher:
         self._applied: Collection[Published] | None = None
         #: False if another program, such as the CNI plugin portmap, has set route_localnet.
         self._owns_localnet = True
+        self._may_have_missed_flows = True
         self._lock = anyio.Lock()
+
+    def rules_were_missing(self) -> None:
+        """Make the next :meth:`applying` delete the UDP flows that no rule has translated."""
+        self._may_have_missed_flows = True
 
     @asynccontextmanager
     async def applying(self) -> AsyncIterator[tuple[Published, ...]]:
@@ -69,6 +75,9 @@ class Publisher:
                 sysctl.ensure(self._localnet, "1")
             if changed := [each for each in {*ports} ^ {*before} if each.protocol == "udp"]:
                 await run_in_thread(_delete_flows, changed)
+            has_missed, self._may_have_missed_flows = self._may_have_missed_flows, False
+            if has_missed and (udp := [each for each in ports if each.protocol == "udp"]):
+                await run_in_thread(partial(_delete_flows, udp, spares_translated=True))
 
 
 def _on_own_addresses(ports: Collection[Published], device: int) -> Iterator[Published]:
@@ -88,7 +97,7 @@ def _on_own_addresses(ports: Collection[Published], device: int) -> Iterator[Pub
             yield port
 
 
-def _delete_flows(changed: Collection[Published]) -> None:
+def _delete_flows(changed: Collection[Published], *, spares_translated: bool = False) -> None:
     """Delete the UDP flows to these ports, but not those to the same ports of other hosts."""
     ports_by_address = defaultdict[str, set[int]](set)
     for each in changed:
@@ -96,4 +105,5 @@ def _delete_flows(changed: Collection[Published]) -> None:
             each.host_ports
         )
     for address, ports in ports_by_address.items():
-        delete_flows(*ports, is_destination=address.__eq__ if address else cache(is_local))
+        is_destination = address.__eq__ if address else cache(is_local)
+        delete_flows(*ports, is_destination=is_destination, spares_translated=spares_translated)

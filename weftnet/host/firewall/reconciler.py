@@ -48,6 +48,8 @@ class FirewallKeeper:
         self.firewalls: dict[str, Firewall] = {}
         #: Emitted when :attr:`Firewall.missing` of any bridge has changed.
         self.missing_changed = Signal[[]]()
+        #: Emitted when a table has been restored that another program had changed.
+        self.restored = Signal[[]]()
         self._added = Notification()
         #: Bridge → time of its next check.
         self._due: dict[str, float] = {}
@@ -115,7 +117,8 @@ class FirewallKeeper:
         firewall, retry = self.firewalls[bridge], self._retries[bridge]
         try:
             with suppress(NftError):
-                await firewall.reconcile()
+                if await firewall.reconcile():
+                    self.restored.emit()
         except Exception:
             self._schedule(bridge, 0.0)  # Check again as soon as the loop is restarted.
             raise

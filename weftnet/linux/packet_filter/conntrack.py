@@ -65,7 +65,11 @@ Endpoints = tuple[bytes, int, bytes, int]
 _Attributes = dict[int, bytes]
 
 
-def delete_flows(*ports: int, is_destination: Callable[[str], bool] = lambda _: True) -> int:
+def delete_flows(
+    *ports: int,
+    is_destination: Callable[[str], bool] = lambda _: True,
+    spares_translated: bool = False,
+) -> int:
     """Delete the entries of UDP flows to ``ports`` in this network namespace, and count them.
 
     This call blocks. Errors are logged and not raised.
@@ -80,7 +84,9 @@ def delete_flows(*ports: int, is_destination: Callable[[str], bool] = lambda _: 
         ):
             return False
         _, destination = _part(entry[uapi.CTA_TUPLE_ORIG], uapi.CTA_TUPLE_IP).values()
-        return is_destination(unpack(destination))
+        responder, _ = _part(entry[uapi.CTA_TUPLE_REPLY], uapi.CTA_TUPLE_IP).values()
+        is_spared = spares_translated and responder != destination
+        return not is_spared and is_destination(unpack(destination))
 
     udp = attribute(uapi.CTA_PROTO_NUM, bytes([socket.IPPROTO_UDP]))
     parts = (
