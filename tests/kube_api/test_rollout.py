@@ -15,7 +15,8 @@ import pytest
 from tests.cluster.server import LEASES, ApiServer, listen
 from weftnet.kube_api.api import Api, Server
 from weftnet.kube_api.errors import ApiError
-from weftnet.kube_api.rollout import PATIENCE_S, Gate, await_replacement
+from weftnet.kube_api.rollout import PATIENCE_S, Gate
+from weftnet.kube_pod.replacement import await_replacement
 
 pytestmark = pytest.mark.anyio
 
@@ -191,6 +192,6 @@ async def test_a_pod_waits_only_for_a_replacement(tmp_path: Path, name: str) -> 
         server.daemon_pods, server.daemon_set, wait_s = STOPS[name]
         server.is_silent = name == "the API server hangs"
         began = anyio.current_time()
-        await await_replacement(Api(Server.of(server.environ)), "a")
+        await await_replacement(server.environ | {"NODE_NAME": "a"})
         server.is_silent = False
         assert wait_s - 0.1 < anyio.current_time() - began < wait_s + 2.5

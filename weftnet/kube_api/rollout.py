@@ -1,6 +1,5 @@
-"""This module decides when a pod of the DaemonSet may take over, and when a deleted one may stop.
+"""This module gates a rolling update, so that one pod of a new revision must succeed first.
 
-A rolling update has a gate, so that one pod of a new revision must succeed first.
 With maxSurge, the DaemonSet controller stops an old pod as soon as the new pod is ready. But a new
 pod already counts as ready while it waits to replace the old one, and may still fail when it takes
 over. Without this gate, one wrong setting would reach every node.
@@ -11,24 +10,16 @@ annotation, which its new pod writes once it has taken over and works.
 
 A new pod also checks that its account has the rights that a node needs.
 
-A pod that is deleted keeps running until its replacement is ready. SIGTERM does not say why a
-container has to stop, so the pod asks the API; its token is valid through the grace period. The
-controller creates the replacement at once if the update strategy has a maxSurge. Under any other
-strategy it waits until the deleted pod is gone, so that waiting here would gain nothing.
-
-Ref: Kubernetes, pkg/controller/daemon/update.go, and podsShouldBeOnNode in daemon_controller.go;
-"Authorization" (SelfSubjectAccessReview).
+Ref: Kubernetes, pkg/controller/daemon/update.go; "Authorization" (SelfSubjectAccessReview).
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from contextlib import suppress
 from datetime import datetime
 from typing import Any, Final, NamedTuple
 
-import anyio
 import msgspec
 from msgspec.structs import replace
 
@@ -50,12 +41,6 @@ PATIENCE_S: Final = 120.0
 _PAUSE_SHARE: Final = 0.2
 _PAUSE_MAX_S: Final = 60.0
 _UNDO: Final = "correct the change, or revert it with 'helm rollback' or 'kubectl rollout undo'"
-#: Time that a stopping pod gives the API to respond. A host that shuts down may have lost it.
-_ASK_S: Final = 3.0
-#: Time for a replacement to be created and scheduled. It never is if the DaemonSet no longer
-#: selects the Node, or if the Node has no room until the deleted pod is gone.
-_SCHEDULE_S: Final = 10.0
-_POLL_S: Final = 1.0
 
 _REVIEWS: Final = "/apis/authorization.k8s.io/v1/selfsubjectaccessreviews"
 #: API group and resource of the objects that network policy needs.
@@ -144,37 +129,6 @@ async def daemon_pods(api: Api, node: str) -> list[Pod]:
     }
     listed = decode(await api.request("GET", path, query=query), _Pods)
     return sorted(listed.items, key=lambda pod: pod.metadata.creation_timestamp, reverse=True)
-
-
-async def await_replacement(api: Api, node: str) -> None:
-    """Return when a pod that got SIGTERM should stop, as it should if a request fails."""
-    began = anyio.current_time()
-    async with api.session():
-        with suppress(ApiError), anyio.move_on_after(_ASK_S) as waiting:
-            while wait_s := await _time_to_wait(api, node):
-                waiting.deadline = began + wait_s
-                await anyio.sleep(_POLL_S)
-
-
-async def _time_to_wait(api: Api, node: str) -> float:
-    """Return the seconds to wait from SIGTERM on, at most half the grace period; 0 to stop now."""
-    pods = await daemon_pods(api, node)
-    limit_s = max((pod.metadata.deletion_grace_period_seconds or 0 for pod in pods), default=0) / 2
-    if staying := [pod for pod in pods if not pod.is_deleted]:
-        # A pod may crash only because this one still runs, and would then be restarted ever later.
-        return 0 if any(pod.is_ready or pod.has_crashed for pod in staying) else limit_s
-    return min(limit_s, _SCHEDULE_S) if limit_s and await _surges(api) else 0
-
-
-async def _surges(api: Api) -> bool:
-    """Return whether the DaemonSet starts a pod next to a deleted one."""
-    path = f"/apis/apps/v1/namespaces/{api.server.namespace()}/daemonsets/weave-net"
-    match decode(await api.request("GET", path), dict[str, Any]):
-        case {"metadata": {"deletionTimestamp": str()}}:
-            return False
-        case {"spec": {"updateStrategy": {"type": "RollingUpdate", "rollingUpdate": rolling}}}:
-            return rolling.get("maxSurge", 0) not in (0, "0%")
-    return False
 
 
 class Gate:

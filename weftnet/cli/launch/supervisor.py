@@ -24,7 +24,7 @@ Changes: :meth:`Supervisor.replace` replaces both children, in the steps of
 Standby: a pod cannot change, so a second supervisor replaces it. While the first (the predecessor)
 runs, the children of the second prepare themselves and wait. When the predecessor stops, it ends
 its control first, and then waits for its router to be replaced. A pod that is deleted gets SIGTERM
-before its replacement has started, and first waits for that (:mod:`weftnet.kube_api.rollout`).
+before its replacement has started, and first waits for that (:mod:`weftnet.kube_pod.replacement`).
 
 Children report by sd_notify on the supervisor's own socket. A message is accepted only if the
 kernel confirms the child's pid. The supervisor sends signals only to processes that it has started.
@@ -65,7 +65,7 @@ from weftnet.kube_pod import spare
 from weftnet.kube_pod.spare_link import keep_link
 from weftnet.linux.errors import NO_TASK
 from weftnet.options.settings import LAUNCHED_WITH
-from weftnet.options.variables import REVISION, given_node_name
+from weftnet.options.variables import REVISION
 
 SIGNALS: Final = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP, STEP_ASIDE)
 _REFUSALS: Final = (EXIT_USER_ERROR, StartRefusedError.exit_code)
@@ -411,11 +411,10 @@ class Supervisor:
 
     async def _stop_when_replaced(self) -> None:
         # Import this late, or the supervisor would keep an unused API client in its memory.
-        from weftnet.kube_api.api import Api, Server
-        from weftnet.kube_api.rollout import await_replacement
+        from weftnet.kube_pod.replacement import await_replacement
 
         log.info("stopping; a deleted pod first waits for the next one")
-        await await_replacement(Api(Server.of(os.environ)), given_node_name(os.environ))
+        await await_replacement(os.environ)
         self._tasks.cancel_scope.cancel()
 
     async def _stop_children(self) -> None:
