@@ -53,7 +53,7 @@ def test_kustomization() -> None:
     (base,) = re.findall(r"^resources:\n- (\S+)$", text, re.MULTILINE)
     assert (DIRECTORY / "kubernetes" / base / "kustomization.yaml").is_file()
     names = re.findall(r"^- name: (\S+)$", text, re.MULTILINE)
-    assert len(names) == 3
+    assert len(names) == 2
     assert all(name in MANIFEST for name in names)
 
 

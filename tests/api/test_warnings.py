@@ -52,8 +52,8 @@ def test_the_metric_has_a_series_for_every_code():
     assert found == dict.fromkeys(WarningCode, "0") | {"lan-loop": "1", "no-password": "1"}
 
 
-def test_in_a_pod_the_remedy_names_the_secret():
-    assert "Secret weave-passwd" in warnings(replace(VIEW, remedies=PodRemedies()))[1].remedy
+def test_in_a_pod_the_remedy_names_the_variable():
+    assert "WEFT_HOST_KEYS=1" in warnings(replace(VIEW, remedies=PodRemedies()))[1].remedy
 
 
 def test_in_a_pod_no_remedy_needs_a_command_line():

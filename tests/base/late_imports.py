@@ -30,6 +30,8 @@ _LATER = {
 }
 #: A running node calls nothing in these; commands do.
 _OF_COMMANDS = {"weftnet.cli.entry", "weftnet.containers.runtimes.cri.client"}
+#: Only a pod imports these, and the files of its image do not change.
+_OF_PODS = {"weftnet.kube_pod.replacement"}
 
 
 def _imports(node: ast.AST) -> Iterator[str]:
@@ -60,7 +62,7 @@ def main(role: str) -> None:
     waiting = [*_FIRST[role], *_LATER.get(role, ())]
     seen: set[str] = set()
     while waiting:
-        if (target := waiting.pop()).partition(":")[0] in _OF_COMMANDS:
+        if (target := waiting.pop()).partition(":")[0] in _OF_COMMANDS | _OF_PODS:
             continue
         if (name := _load(target)) not in seen and name.startswith("weftnet."):
             seen.add(name)
