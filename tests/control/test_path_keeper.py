@@ -142,6 +142,17 @@ def test_a_retained_connection_ends_with_its_password():
     assert site.without_hub() == ended(path_keeper.PASSWORD_CHANGED)
 
 
+@pytest.mark.parametrize(
+    ("is_retained", "password", "stays"),
+    [(True, None, True), (False, None, False), (True, b"new", False)],
+)
+def test_a_retained_connection_outlives_its_key_in_an_open_network(is_retained, password, stays):
+    site = KeeperOnSimulatedMesh(password=password)
+    grant = msgspec.structs.replace(GRANT, peer_key=bytes(32))
+    site.keeper.note(PathAddress(PEER.octets, ip_of(3), PORT, grant, True, is_retained))
+    assert site.without_hub() == (NOTHING if stays else ended(path_keeper.KEY_CHANGED))
+
+
 def test_as_many_retained_peers_are_announced_as_fit_the_record():
     site = KeeperOnSimulatedMesh()
     mesh = site.net.hosts[1].mesh

@@ -227,6 +227,11 @@ class PathKeeper:
         """Return why the path's credentials are no longer accepted; "" if they are."""
         grant, roster = path.report.grant, self._mesh.roster
         if grant is not None and grant.peer_key:
+            # If one end has given its key up in an open network, the peer may connect without a
+            # key. So the retained connection may forward until the new one replaces it.
+            is_keyless = roster is None or not (roster.has_key(peer) or peer in roster.revoked)
+            if is_keyless and path.report.retained and not self._mesh.must_encrypt:
+                return ""
             is_listed = roster is not None and not roster.refusal(peer, grant.peer_key)
             return "" if is_listed and path.has_password else KEY_CHANGED
         if not self._mesh.accepts_keyless:
