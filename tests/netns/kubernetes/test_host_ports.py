@@ -56,7 +56,9 @@ def socket_in(where: Host | Pod, address: str, kind: int) -> socket.socket:
         return thread.submit(create).result()
 
 
-def seen_as(client: Host | Pod, address: str, port: int, pod: Pod, kind: int = TCP) -> str:
+def seen_as(
+    client: Host | Pod, address: str, port: int, pod: Pod, kind: int = TCP, source: str = ""
+) -> str:
     """Return the source with which a client reaches port 80 of a pod and gets a reply; else ""."""
     with socket_in(pod, address, kind) as server, socket_in(client, address, kind) as asking:
         server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -66,19 +68,20 @@ def seen_as(client: Host | Pod, address: str, port: int, pod: Pod, kind: int = T
         try:
             if kind == TCP:
                 server.listen()
+                asking.bind((source, 0))
                 asking.connect((address, port))
-                accepted, source = server.accept()
+                accepted, seen = server.accept()
                 accepted.close()
             else:
                 asking.bind(("", 5000))  # the same flow each time
                 asking.connect((address, port))
                 asking.send(b"query")
-                source = server.recvfrom(8)[1]
-                server.sendto(b"reply", source)
+                seen = server.recvfrom(8)[1]
+                server.sendto(b"reply", seen)
                 asking.recv(8)
         except OSError:
             return ""
-        return str(source[0])
+        return str(seen[0])
 
 
 class Site:
@@ -140,6 +143,10 @@ async def check_one_port_for_three_pods(site: Site) -> None:
     for pod, (_, host_ip, kind) in zip(pods, wanted, strict=True):
         assert seen_as(node, host_ip, 54323, pod.sandbox, kind)
     assert not seen_as(site.client, NODE6, 54323, pods[1].sandbox)
+    pods.append(site.pod("loopback6"))
+    pods[-1].start(runtimeConfig={"portMappings": [mapping(54323, "tcp", "::1")]})
+    assert seen_as(node, "::1", 54323, pods[-1].sandbox, source=NODE6)
+    assert not seen_as(node, "::1", 54323, pods[-1].sandbox)
     for pod in pods:
         pod.delete()
 

@@ -399,7 +399,8 @@ def _published(published: list[Published], family: Family, hook: str) -> _Rules:
 
     A port that is published on 127.0.0.1 is translated only for the host's own connections. A
     packet from ::1 cannot leave the host, so connections to ::1 are not translated. They are
-    refused, and clients then try IPv4 at once.
+    refused, and clients then try IPv4 at once. A port that is published on ::1 itself serves the
+    clients that choose another source, as Kubernetes' conformance test does.
     """
     for each in published:
         if each.reach is Reach.FROM_HOST and hook != "output":
@@ -407,8 +408,11 @@ def _published(published: list[Published], family: Family, hook: str) -> _Rules:
         with_loopback = hook == "output" and each.has_loopback
         any_address = [TO_HOST] if with_loopback else [TO_HOST, daddr(_LOOPBACK[family], "!=")]
         host_ip = None if each.host_ip is None or each.host_ip.is_unspecified else each.host_ip
+        is_local = [] if each.reach is Reach.FROM_HOST else [TO_HOST]
         if host_ip is not None and host_ip.is_loopback and not with_loopback:
-            continue
+            if hook != "output" or each.reach is not Reach.ALL:
+                continue
+            is_local = [saddr(_LOOPBACK[family], "!=")]
         first, last = each.host_port, each.host_ports[-1]
         target: dict[str, Any] = {"addr": str(each.address)}
         if each.count == 1:
@@ -418,7 +422,6 @@ def _published(published: list[Published], family: Family, hook: str) -> _Rules:
             key = payload(each.protocol, "dport")
             target["port"] = {"map": {"key": key, "data": {"set": pairs}}}
         outside = join_host_port(str(each.host_ip or "*"), first)
-        is_local = [] if each.reach is Reach.FROM_HOST else [TO_HOST]
         yield (
             f"{each.protocol} {outside} to {join_host_port(str(each.address), each.port)}",
             [
