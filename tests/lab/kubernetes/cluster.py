@@ -279,10 +279,11 @@ class Cluster:
         """Make the cluster that is installed next run unencrypted.
 
         Raises:
-            CommandError: the ConfigMap of the settings exists.
+            CommandError: the API server refuses the setting.
         """
-        setting = ("configmap", "weave-net-settings", "--from-literal=WEFT_NO_PASSWORD=1")
-        await self.kubectl("create", DAEMON_SET[0], *setting)
+        setting = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"WEFT_NO_PASSWORD": "1"}}
+        text = json.dumps(setting | {"metadata": {"name": "weave-net-settings"}})
+        await self.kubectl("apply", "--server-side", DAEMON_SET[0], "--filename=-", stdin=text)
 
     async def install(self) -> None:
         """Apply Weftnet's manifest and wait until every node is Ready.
