@@ -20,7 +20,7 @@ from weftnet.base.version import VERSION
 
 pytestmark = [*netns(1200), needs_helm, pytest.mark.daily]
 
-PAGE = Page("guides/encryption.md", "Change the mode of a cluster")
+PAGE = Page("guides/encryption.md", "Host keys on Kubernetes")
 
 
 async def until_in_mode(cluster: Cluster, version: str, *, has_keys: bool) -> None:
