@@ -283,7 +283,8 @@ class Cluster:
         """
         setting = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"WEFT_NO_PASSWORD": "1"}}
         text = json.dumps(setting | {"metadata": {"name": "weave-net-settings"}})
-        await self.kubectl("apply", "--server-side", DAEMON_SET[0], "--filename=-", stdin=text)
+        merge = ("--server-side", "--field-manager=mode")  # keeps an IPv6 cluster's settings
+        await self.kubectl("apply", *merge, DAEMON_SET[0], "--filename=-", stdin=text)
 
     async def install(self) -> None:
         """Apply Weftnet's manifest and wait until every node is Ready.
