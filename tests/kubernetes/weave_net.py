@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import json
 import re
+import shutil
 import sys
 from typing import Any, Final
 
@@ -37,6 +38,7 @@ _LIST: Final = {
 _INIT: Final = f"""\
 #!/bin/sh -e
 weft kube-init --plugin-dir /host/opt/cni/bin
+[ -e /host/opt/cni/bin/portmap ] || cp /home/weave/portmap /host/opt/cni/bin
 list=/host/etc/cni/net.d/10-weave.conflist
 [ -e $list ] || echo '{json.dumps(_LIST)}' >$list
 """
@@ -161,11 +163,12 @@ def _container(name: str, script: str, **more: Any) -> dict[str, Any]:
 
 
 def prepare(cluster: Cluster) -> None:
-    """Put the scripts on every host."""
+    """Put the scripts on every host, with the plugin portmap that Weave Net's list needs."""
     for node in cluster.nodes:
         for name, text in _SCRIPTS.items():
             node.write(f"/run/{_DIRECTORY}/{name}", text)
             (node.host.run_path / _DIRECTORY / name).chmod(0o755)
+        shutil.copy("/usr/lib/cni/portmap", node.host.run_path / _DIRECTORY)
 
 
 async def register(cluster: Cluster) -> None:

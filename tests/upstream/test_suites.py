@@ -72,7 +72,7 @@ async def cluster(
     async with Cluster(2, [programs.IMAGE, archive], families) as running:
         archive.unlink()
         if mode == "unencrypted":
-            await running.choose_no_encryption()
+            await running.set_variables(WEFT_NO_PASSWORD="1")
         await running.install()
         address = settings.DNS[running.families[0]]
         await running.apply(DNS.replace(settings.DNS[Family.IPV4], f'"{address}"'))

@@ -113,7 +113,7 @@ class Cluster:
             for node in self.nodes:
                 group.start_soon(start, node)
         if Family.IPV6 in self.families:
-            await self._set_prefix()
+            await self.set_variables()
         await self._until_registered(time.monotonic() + READY_TIMEOUT_S)
 
     async def _until_registered(self, limit: float) -> None:
@@ -123,10 +123,12 @@ class Cluster:
                 raise CommandError("not all nodes have registered")
             await anyio.sleep(0.5)
 
-    async def _set_prefix(self) -> None:
-        """Create the ConfigMap that makes Weftnet give pods IPv6 addresses once it is installed."""
-        data = {"IPALLOC_RANGE6": settings.PODS[Family.IPV6]}
-        data |= {} if Family.IPV4 in self.families else {"IP_FAMILIES": "ipv6"}
+    async def set_variables(self, **data: str) -> None:
+        """Write the settings of Weftnet before it is installed: these, and the pods' families."""
+        if Family.IPV6 in self.families:
+            data["IPALLOC_RANGE6"] = settings.PODS[Family.IPV6]
+        if Family.IPV4 not in self.families:
+            data["IP_FAMILIES"] = "ipv6"
         metadata = {"name": "weave-net-settings", "namespace": "kube-system"}
         shape = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data}
         await self.apply(json.dumps(shape))
@@ -274,17 +276,6 @@ class Cluster:
             CommandError: the command is refused.
         """
         return await self.kubectl("apply", "--filename=-", stdin=manifest)
-
-    async def choose_no_encryption(self) -> None:
-        """Make the cluster that is installed next run unencrypted.
-
-        Raises:
-            CommandError: the API server refuses the setting.
-        """
-        setting = {"apiVersion": "v1", "kind": "ConfigMap", "data": {"WEFT_NO_PASSWORD": "1"}}
-        text = json.dumps(setting | {"metadata": {"name": "weave-net-settings"}})
-        merge = ("--server-side", "--field-manager=mode")  # keeps an IPv6 cluster's settings
-        await self.kubectl("apply", *merge, DAEMON_SET[0], "--filename=-", stdin=text)
 
     async def install(self) -> None:
         """Apply Weftnet's manifest and wait until every node is Ready.
