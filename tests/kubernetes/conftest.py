@@ -18,8 +18,9 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 @pytest.fixture(scope="session")
 async def cluster(anyio_backend: object) -> AsyncIterator[Cluster]:
-    """Three dual-stack nodes without a pod network."""
+    """Three dual-stack nodes without a pod network, set to use the unencrypted fast path."""
     async with Cluster(3, families="both") as running:
+        await running.set_variables(WEFT_NO_PASSWORD="1")
         yield running
 
 
