@@ -120,7 +120,8 @@ def _memory_mb(node: KubeNode) -> float:
 
 async def _pod_starts(figures: Figures, cluster: Cluster, node: KubeNode) -> None:
     """Start pods one by one, with both plugins in turns, and measure their sandboxes."""
-    await node.host.run("cp", "/usr/lib/cni/bridge", "/usr/lib/cni/host-local", "/opt/cni/bin")
+    plugins = (f"/usr/lib/cni/{name}" for name in ("bridge", "host-local", "portmap"))
+    await node.host.run("cp", *plugins, "/opt/cni/bin")
     place = json.dumps({"spec": {"nodeName": node.name, "terminationGracePeriodSeconds": 1}})
     options = (f"--image={settings.PAUSE_IMAGE}", f"--overrides={place}", "--labels=app=start")
     found: Rounds = {"bridge": [], "weft": []}
