@@ -17,6 +17,7 @@ from weftnet.kube_api.store import ApiStore
 from weftnet.kube_api.watching import reflect
 
 _STORED_PER_S: Final = 50
+#: The number of Nodes from which a starting node learns whether its cluster uses host keys.
 _SAMPLE: Final = 50
 #: A callback that takes a Node before and after a change. None means that the Node does not exist.
 Follower = Callable[[ClusterNode | None, ClusterNode | None], None]

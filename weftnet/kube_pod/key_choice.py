@@ -45,6 +45,7 @@ from weftnet.state.store import StateStore, state_path
 
 #: Maximum wait for the API server, for a node that can start without it.
 _START_S: Final = 2.0
+#: The first and the longest pause between two attempts, for a node that has to wait.
 _RETRY_S: Final = (0.25, 3.0)
 
 log = logging.getLogger(__name__)
