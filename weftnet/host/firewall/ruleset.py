@@ -19,26 +19,25 @@ from __future__ import annotations
 
 import itertools
 import socket
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from ipaddress import IPv4Address, IPv4Network, IPv6Network
 from typing import Any, Final
 
 import msgspec
 
-from weftnet.base.ip import Address, Family, Interface, Network, join_host_port
-from weftnet.host.firewall import drops
+from weftnet.base.ip import Family, Interface, Network
+from weftnet.host.firewall import drops, publishing
 from weftnet.host.firewall.expressions import (
     ACCEPT,
     BRIDGED,
-    DNATED,
     DROP,
     ESTABLISHED,
     INVALID,
     MASQUERADE,
     NO_FLOW,
     NOTRACK,
-    PACKET_MARK,
     REPLY,
     RETURN,
     TCP_OR_UDP,
@@ -80,10 +79,6 @@ _RUNTIME_BRIDGES: Final = ("docker0", GATEWAY_BRIDGE, "podman*", "cni-podman*")
 MULTICAST: Final[dict[Family, Network]] = {
     Family.IPV4: IPv4Network("224.0.0.0/4"),
     Family.IPV6: IPv6Network("ff00::/8"),
-}
-_LOOPBACK: Final[dict[Family, Network]] = {
-    Family.IPV4: IPv4Network("127.0.0.0/8"),
-    Family.IPV6: IPv6Network("::1/128"),
 }
 LINK_LOCAL: Final = IPv6Network("fe80::/10")
 _LINK_GROUPS: Final = IPv6Network("ff02::/16")
@@ -296,7 +291,7 @@ _Rules = Iterator[tuple[str, list[Any]]]
 
 def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, int, _Rules]]:
     """Yield name, hook, type, priority and rules of each chain."""
-    published = _published_in(rules, family)
+    published = publishing.in_family(rules.published, family)
     for name, priority, content in (
         ("joined", _SRCNAT - 1, list(_from_joined(rules, family))),
         # The first source NAT that matches wins, so run after the operator's NAT chains.
@@ -318,14 +313,16 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
         # uses an address of the host.
         priority = _AFTER_SERVICES if rules.services_first else _DSTNAT - 1
         for name, hook in (("published", "prerouting"), ("published-local", "output")):
-            yield name, hook, "nat", priority, _published(published, family, hook)
+            yield name, hook, "nat", priority, publishing.destination_nat(published, family, hook)
     if any(each.reach is Reach.ALL for each in published):
-        yield "loopback", "prerouting", "filter", _RAW, _loopback(rules, family)
+        loopback = publishing.protect_loopback(rules.bridge, family)
+        yield "loopback", "prerouting", "filter", _RAW, loopback
     if hidden := [each.host_ip for each in published if each.reach is Reach.FROM_HOST]:
-        yield "proxied", "prerouting", "filter", _RAW, _proxied(hidden)
+        yield "proxied", "prerouting", "filter", _RAW, publishing.protect_proxied(hidden)
     if guarded := [each.address for each in published if each.is_guarded]:
-        yield "guard", "forward", "filter", GUARD_PRIORITY, _swap_mark(guarded, 0, _GUARDED_MARK)
-        yield "unguard", "forward", "filter", _AFTER_FILTERS, _swap_mark(guarded, _GUARDED_MARK, 0)
+        swap = partial(publishing.swap_mark, guarded)
+        yield "guard", "forward", "filter", GUARD_PRIORITY, swap(0, _GUARDED_MARK)
+        yield "unguard", "forward", "filter", _AFTER_FILTERS, swap(_GUARDED_MARK, 0)
     if rules.revoked_flows:
         # Reject before NAT, because the reset for a bridged packet is sent back untranslated.
         for name, hook in (("revoked", "prerouting"), ("revoked-local", "output")):
@@ -338,13 +335,14 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
 
 
 def _postrouting(rules: HostRules, family: Family) -> _Rules:
-    yield from _to_published(rules, family)
     masqueraded, gateway = _masqueraded(rules, family), rules.gateway(family)
+    published, outbound = publishing.in_family(rules.published, family), _outbound(rules, family)
+    yield from publishing.source_nat(published, family, outbound, gateway)
     if masqueraded or (gateway and rules.exposed):
         yield "bridged packets keep their source", [*BRIDGED, RETURN]
     if gateway:
         yield from gateway.postrouting()
-    yield from _outbound(rules, family).postrouting()
+    yield from outbound.postrouting()
     if rules.no_masq_local:
         is_local = match(payload(family.nft, "daddr"), f"@{LOCAL}")
         yield "no masquerade to local containers", [is_local, RETURN]
@@ -382,113 +380,6 @@ def _transit(rules: HostRules, family: Family) -> _Rules:
         yield f"{outside} to {inside}", [*arriving, daddr(inside), *is_remote, NOTRACK]
 
 
-def _published_in(rules: HostRules, family: Family) -> list[Published]:
-    """List the published ports whose addresses are all of one family, each once."""
-    return [
-        each
-        for each in dict.fromkeys(rules.published)
-        if Family.of(each.address) is Family.of(each.host_ip or each.address) is family
-    ]
-
-
-def _published(published: list[Published], family: Family, hook: str) -> _Rules:
-    """Yield the rules that translate published ports.
-
-    As with Docker, a port is translated only while the host has its address. Another host may have
-    that address, as with keepalived.
-
-    A port that is published on 127.0.0.1 is translated only for the host's own connections. A
-    packet from ::1 cannot leave the host, so connections to ::1 are not translated. They are
-    refused, and clients then try IPv4 at once. A port that is published on ::1 itself serves the
-    clients that choose another source, as Kubernetes' conformance test does.
-    """
-    for each in published:
-        if each.reach is Reach.FROM_HOST and hook != "output":
-            continue
-        with_loopback = hook == "output" and each.has_loopback
-        any_address = [TO_HOST] if with_loopback else [TO_HOST, daddr(_LOOPBACK[family], "!=")]
-        host_ip = None if each.host_ip is None or each.host_ip.is_unspecified else each.host_ip
-        is_local = [] if each.reach is Reach.FROM_HOST else [TO_HOST]
-        if host_ip is not None and host_ip.is_loopback and not with_loopback:
-            if hook != "output" or each.reach is not Reach.ALL:
-                continue
-            is_local = [saddr(_LOOPBACK[family], "!=")]
-        first, last = each.host_port, each.host_ports[-1]
-        target: dict[str, Any] = {"addr": str(each.address)}
-        if each.count == 1:
-            target["port"] = each.port
-        elif each.port != first:
-            pairs = [[port, port - first + each.port] for port in each.host_ports]
-            key = payload(each.protocol, "dport")
-            target["port"] = {"map": {"key": key, "data": {"set": pairs}}}
-        outside = join_host_port(str(each.host_ip or "*"), first)
-        yield (
-            f"{each.protocol} {outside} to {join_host_port(str(each.address), each.port)}",
-            [
-                dport(each.protocol, first if each.count == 1 else {"range": [first, last]}),
-                *(any_address if host_ip is None else [daddr(host_ip), *is_local]),
-                {"dnat": target},
-            ],
-        )
-
-
-def _proxied(addresses: Iterable[Address | None]) -> _Rules:
-    """Yield the rules that let only the host reach the container addresses that a proxy uses.
-
-    Docker before version 28 lets other machines on the LAN route to these addresses. Such traffic
-    would bypass the operator's firewall rules. Those rules name the container's overlay address,
-    because ``docker inspect`` shows no other.
-    """
-    for address in dict.fromkeys(filter(None, addresses)):
-        yield f"only the host reaches {address}", [daddr(address), {"drop": None}]
-
-
-def _swap_mark(addresses: Iterable[Address], old: int, new: int) -> _Rules:
-    """Yield rules that change the mark ``old`` to ``new`` on new connections to published ports.
-
-    The node's accept rules in the operator's chains do not match a DNAT connection that has a mark,
-    so the operator's default policy applies to it. Any mark has that effect, so a mark that the
-    operator has set is left unchanged.
-    """
-    yield "replies", [ESTABLISHED, RETURN]
-    for address in dict.fromkeys(addresses):
-        change = [match(PACKET_MARK, old), {"mangle": {"key": PACKET_MARK, "value": new}}]
-        yield f"ports of {address}", [daddr(address), DNATED, *change]
-
-
-def _to_published(rules: HostRules, family: Family) -> _Rules:
-    """Yield the source NAT that makes the replies of published ports return through this host.
-
-    A client keeps its source address if the replies return through this host anyway. They do if the
-    container's default route leads through this host, and the client is neither a container nor
-    127.0.0.1.
-    """
-    outbound = _outbound(rules, family)
-    near = (_LOOPBACK[family], *outbound.with_address, *outbound.subnets)
-    from_outside = [saddr(network, "!=") for network in near]
-    if gateway := rules.gateway(family):
-        from_outside += [gateway.not_from_named]
-    published = _published_in(rules, family)
-    targets = {each.address: each.keeps_source for each in published}
-    # Always masquerade a proxy's connections. Their source is in the subnet of the container's
-    # other interface, so the replies would otherwise leave by that interface.
-    original_daddr = {"ct": {"key": f"{family.nft} daddr", "dir": "original"}}
-    not_proxied = {
-        each.address: [match(original_daddr, str(each.host_ip), "!=")]
-        for each in published
-        if each.reach is Reach.FROM_HOST
-    }
-    for address, keeps_source in targets.items():
-        translated = [daddr(address), DNATED]
-        if keeps_source:
-            direct = not_proxied.get(address, [])
-            yield f"clients of {address}", [*translated, *from_outside, *direct, RETURN]
-        masquerade = gateway.masquerade_to(address) if gateway else MASQUERADE
-        if masquerade == MASQUERADE:
-            masquerade = outbound.masquerade_to(address)
-        yield f"masquerade clients of {address}", [*translated, masquerade]
-
-
 def _revoked(family: Family) -> _Rules:
     """Yield the rules that reject revoked flows.
 
@@ -505,13 +396,6 @@ def _revoked(family: Family) -> _Rules:
     icmp = "icmp" if family is Family.IPV4 else "icmpv6"
     yield "other revoked flows", [{"reject": {"type": icmp, "expr": "port-unreachable"}}]
     yield "revoked flows, if the kernel cannot reject", [{"drop": None}]
-
-
-def _loopback(rules: HostRules, family: Family) -> _Rules:
-    """Yield the rules that keep containers from 127.0.0.0/8, which route_localnet would allow."""
-    out_of = meta("iifname", rules.bridge)
-    yield "to loopback", [out_of, daddr(_LOOPBACK[family]), {"drop": None}]
-    yield "from loopback", [out_of, saddr(_LOOPBACK[family]), {"drop": None}]
 
 
 def _from_joined(rules: HostRules, family: Family) -> _Rules:
