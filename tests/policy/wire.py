@@ -139,7 +139,7 @@ class RealPodBridge:
 
     def _open(self, names: list[str]) -> None:
         """Open the far ends; runs in their namespace."""
-        subprocess.run(["sysctl", "-qw", "net.ipv6.conf.default.disable_ipv6=1"], check=True)
+        subprocess.run(["sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1"], check=True)
         for name in names:
             subprocess.run(["ip", "link", "set", name, "up"], check=True)
             link = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))

@@ -79,7 +79,6 @@ async def test_nodes_and_listed_hosts_are_the_members(tmp_path):
             await first.stop_weft()
             cluster.start(first)
             await until(lambda: "connection established" in first.weft.stderr())
-            await second.connect(first.address)
             await until_warned(first, f"its Node {second.name} was deleted")
             await connected(first, outside)
 
