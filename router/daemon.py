@@ -57,6 +57,7 @@ from weftnet.contract.ipc import (
 from weftnet.contract.overlays import VXLAN_PORT_STEP
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import SealedBox
+from weftnet.linux.cpus import usable_cpus
 from weftnet.linux.devices import PORT, index_of
 from weftnet.linux.underlay import is_recursive
 from weftnet.native.datapath import Datapath
@@ -222,8 +223,9 @@ class Router:
             WeftError: the host cannot be used with these settings.
         """
         try:
-            await run_in_thread(self._prepare_host)
-            if (handover := self._handover) is not None:
+            if (handover := self._handover) is None:
+                await run_in_thread(self._prepare_host)
+            else:
                 await self._take_over(handover)
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(keep_running, "link its router to control", self._link.run)
@@ -239,6 +241,10 @@ class Router:
                     tasks.start_soon(self._connections.liveness.run)
                     for name, task in self._watchers(running).items():
                         tasks.start_soon(keep_running, name, task)
+                    if handover is not None:
+                        # The MTU may be new. BridgeRepair tries again, and reports any error.
+                        with suppress(PlatformError):
+                            await run_in_thread(ensure_bridge, running.bridge.layout)
                     running.announce()
                     if handover is not None:
                         await handover.done()
@@ -298,10 +304,6 @@ class Router:
         if self._handover is None:
             port = await run_in_thread(open_port, layout, self._settings.buffer_bytes)
         else:
-            # Only apply the MTU, which may be new. BridgeRepair checks the remaining layout later,
-            # and reports any errors.
-            with suppress(PlatformError):
-                await run_in_thread(ensure_bridge, layout)
             port = TapPort(HandedTap(self._handover.tap), layout.port, self._handover.data.joins)
         self._datapath.set_port_mtu(min(mtu, layout.port_mtu))
         upcalls = None if self._handover is None else self._handover.upcalls
@@ -376,7 +378,10 @@ class Router:
     # --- handover --------------------------------------------------------------------------------
 
     async def _take_over(self, handover: Handover) -> None:
-        """Restore the predecessor's state and open the port; then confirm the handover."""
+        """Restore the predecessor's state and open the port; then confirm the handover.
+
+        Frames queue meanwhile, so work that can be done earlier or later does not belong here.
+        """
         data = handover.data
         if data.indices is not None:
             self._table.take_indices(*data.indices)
@@ -543,6 +548,7 @@ def main(encoded: str) -> int:
         setup(settings.log_level, settings.log_format)
         if is_standby():
             _check_cold_start(settings)
+            usable_cpus()  # This reads the mounts once, so that frames do not wait for it.
         succeeds = wait_for_activation()
         anyio.run(
             partial(_serve, settings, succeeds=succeeds), backend_options={"use_uvloop": True}

@@ -268,11 +268,12 @@ async def take_over(settings: RouterOptions) -> Handover | None:
     except OSError:
         return None
     descriptors: list[int] = []
+    decoder = msgspec.msgpack.Decoder(HandoverData)  # built while the predecessor still forwards
     try:
         await stream.send(msgspec.msgpack.encode(HandoverRequest.of(settings)))
         _, descriptors = await stream.receive_fds(1, _DESCRIPTORS_MAX)
         (length,) = _LENGTH.unpack(await _receive(stream, _LENGTH.size))
-        data = msgspec.msgpack.decode(await _receive(stream, length), type=HandoverData)
+        data = decoder.decode(await _receive(stream, length))
     except anyio.EndOfStream, anyio.BrokenResourceError:
         for fd in descriptors:
             os.close(fd)

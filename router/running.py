@@ -11,7 +11,7 @@ import logging
 import os
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 from typing import Any, Final
 
@@ -175,7 +175,10 @@ class Running:
             failures.append(str(context.get("exception") or context.get("message")))
             tasks.cancel_scope.cancel()
 
-        async with anyio.create_task_group() as tasks:
+        async with AsyncExitStack() as stack:
+            if self._workers is not None:  # They keep forwarding while the tasks end.
+                stack.callback(self._workers.stop)
+            tasks = await stack.enter_async_context(anyio.create_task_group())
             asyncio.get_running_loop().set_exception_handler(callback_failed)
             self._tasks.set(tasks)
             try:
@@ -204,8 +207,6 @@ class Running:
                 yield
                 tasks.cancel_scope.cancel()
             finally:
-                if self._workers is not None:
-                    self._workers.stop()
                 self._reader.stop()
                 self._upcalls.stop()
         if failures:
