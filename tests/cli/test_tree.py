@@ -70,3 +70,9 @@ def test_the_spare_does_not_import_the_parser(monkeypatch: pytest.MonkeyPatch) -
 
 def test_the_version_is_that_of_the_package() -> None:
     assert importlib.metadata.version("weftnet") == VERSION
+
+
+def test_the_init_container_imports_no_api_client() -> None:
+    code = "import sys, weftnet.kube_pod.failures, weftnet.kube_pod.prepare; print(*sys.modules)"
+    found = subprocess.check_output([sys.executable, "-c", code], text=True, cwd=ROOT).split()
+    assert not {"httpcore2", "weftnet.mesh"}.intersection(found)

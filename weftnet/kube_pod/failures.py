@@ -11,12 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
-import anyio
-
 from weftnet.base.errors import ConfigError, OptionError, WeftError
-from weftnet.kube_api.api import Api, Server
-from weftnet.kube_api.events import NodeEvents
-from weftnet.kube_pod.settings import node_name
 from weftnet.options.variables import OPTIONS, SETTINGS, in_pod_terms
 
 _TIMEOUT_S: Final = 5.0
@@ -55,18 +50,24 @@ def _in_pod(err: WeftError) -> WeftError:
 
 def post_event(reason: str, text: str) -> None:
     """Send a warning about this host's Node. Starts an event loop."""
+    # Import these late: they would more than double the time of the init container.
+    import anyio
+
+    from weftnet.kube_api.api import Api, Server
+    from weftnet.kube_api.events import NodeEvents
+    from weftnet.kube_pod.settings import node_name
+
     try:
         server = Server.of(os.environ)
     except ConfigError:
         return  # outside of a cluster there is no API server
-    anyio.run(_post_event, server, reason, text)
 
+    async def post(node: str) -> None:
+        with anyio.move_on_after(_TIMEOUT_S):
+            # like a kubelet, give the Node's name in place of its UID
+            await NodeEvents(Api(server), node).record(reason, text, node, warning=True)
 
-async def _post_event(server: Server, reason: str, text: str) -> None:
-    node = node_name(os.environ)
-    with anyio.move_on_after(_TIMEOUT_S):
-        # like a kubelet, give the Node's name in place of its UID
-        await NodeEvents(Api(server), node).record(reason, text, node, warning=True)
+    anyio.run(post, node_name(os.environ))
 
 
 def _report_router_error(error: str) -> None:
