@@ -22,6 +22,7 @@ from tests.lab.kubernetes.traffic import flowing, tcp_mbps
 
 ROUNDS: Final = 3
 PODS: Final = 3
+UPDATES: Final = 5
 LOAD_ROUNDS: Final = 5
 #: A runtime uses the first network list by name.
 _FIRST_LIST: Final = "/etc/cni/net.d/05-reference.conflist"
@@ -64,13 +65,17 @@ async def run() -> Figures:
         text, target = "resident memory of a node's pod", at_most(140, aim=90)
         figures.put("pod_rss_mb", max(memory), text, target, "0 MB", rounds=memory)
         print("  update", flush=True)
-        async with flowing(cluster, servers) as update:
-            await cluster.kubectl("rollout", "restart", *DAEMON_SET)
-            await cluster.rolled_out()
+        updates = []
+        for _ in range(UPDATES):
+            async with flowing(cluster, servers) as update:
+                await cluster.kubectl("rollout", "restart", *DAEMON_SET)
+                await cluster.rolled_out()
+            updates.append(update)
         text = "longest silence of a pod while the DaemonSet is updated"
-        figures.put("update_gap_ms", update.longest_s * 1e3, text, at_most(100), "0 ms")
-        text = "pings that are lost meanwhile"
-        figures.put("update_lost_pings", update.lost, text, at_most(None, aim=0), "0")
+        gaps = [each.longest_s * 1e3 for each in updates]
+        figures.median("update_gap_ms", gaps, text, at_most(100), "0 ms")
+        text, lost = "pings that are lost meanwhile", sum(each.lost for each in updates)
+        figures.put("update_lost_pings", lost, text, at_most(None, aim=0), "0")
         print("  killed containers", flush=True)
         kills = []
         for node in cluster.nodes:
