@@ -59,9 +59,7 @@ _HOST = {
         _full_disk("full-disk", host.full_disk, daily=False),
         _full_disk("full-disk-after-a-crash", host.full_disk, restart=_KILL),
         _read_only_disk("read-only-disk", host.read_only_disk),
-        _read_only_disk(
-            "read-only-disk-after-a-crash", host.read_only_disk, restart=_KILL, daily=False
-        ),
+        _read_only_disk("read-only-disk-after-a-crash", host.read_only_disk, restart=_KILL),
         _read_only_disk("container-ends", host.container_ends_on_a_read_only_disk),
     ),
     "a log that nobody reads, or on a full disk": (
@@ -71,7 +69,6 @@ _HOST = {
             Finding(
                 "warn", "task-failing", "its log: .* has taken nothing", advice="reads the log"
             ),
-            daily=False,
         ),
         Fault(
             "log-on-a-full-disk",
@@ -118,7 +115,7 @@ _HOST = {
     "the node starts slowly, or after a long absence, or without its range and port options": (
         Fault("slow-start", host.slow_start, HARMLESS),
         Fault("long-absence", host.long_absence, HARMLESS),
-        Fault("options-left-out", host.options_left_out, HARMLESS, on_first_host=True, daily=False),
+        Fault("options-left-out", host.options_left_out, HARMLESS, on_first_host=True),
     ),
 }
 
@@ -209,7 +206,6 @@ _PROCESSES = {
             at_first=Finding("fail", "containers", _NO_TASK),
             stops=_NO_CONTROL,
             restart=processes.kill_control,
-            daily=False,
         ),
     ),
     "no free file descriptor": (
@@ -278,7 +274,6 @@ _NETWORK = {
             "vpn-route-in-range",
             partial(network.vpn_routes, "10.50.7.0/24"),
             Finding("fail", "range-overlap", "10.50.7.0/24 on tun0", advice="remove the route"),
-            daily=False,
         ),
     ),
     "a routing rule diverts the host's packets to its containers": (

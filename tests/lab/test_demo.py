@@ -213,6 +213,7 @@ def test_ctrl_c_during_the_imports() -> None:
         until_sync(lambda: "msgspec" in maps.read_text(), "the demo imports its libraries")
 
 
+@pytest.mark.daily
 @pytest.mark.netns
 @pytest.mark.parametrize("step", ["build 2 hosts", "start the nodes", "measure raw veth"])
 def test_ctrl_c_leaves_nothing(step: str) -> None:

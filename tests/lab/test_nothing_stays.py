@@ -167,6 +167,7 @@ def check_invisible(how: str) -> None:
         witness.close()
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("delay_s", [0.0, 0.08, 0.18, 0.23, 0.28, 0.33, 0.38])
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL], ids=["SIGINT", "SIGKILL"])
 def test_interrupted_while_it_builds(delay_s: float, number: signal.Signals) -> None:

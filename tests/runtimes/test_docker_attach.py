@@ -165,6 +165,7 @@ async def test_several_containers_follow_their_variable(docker: Docker) -> None:
     assert (await says(docker, "detach two off")).startswith("10.33.0.1 10.2.1.7\n10.32.")
 
 
+@pytest.mark.daily
 async def test_its_hosts_file_is_rewritten_at_each_start(docker: Docker) -> None:
     await start(docker, "kafka1", "--hostname=broker", "--read-only")
     original = await inside(docker, "kafka1", "cat /etc/hosts")
@@ -180,6 +181,7 @@ async def test_its_hosts_file_is_rewritten_at_each_start(docker: Docker) -> None
     assert await inside(docker, "kafka1", "cat /etc/hosts") == original
 
 
+@pytest.mark.daily
 async def test_the_exposed_host_is_the_gateway_of_last_resort(docker: Docker) -> None:
     await start(docker, "alone", "--network=none")
     await start(docker, "bridged")

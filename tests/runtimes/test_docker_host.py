@@ -50,6 +50,7 @@ async def start_on(host: Host, *options: str) -> Docker:
     return docker
 
 
+@pytest.mark.daily
 async def test_beside_other_programs() -> None:
     async with Lab(2, containers=0) as lab:
         host, lan = lab.hosts

@@ -60,6 +60,7 @@ async def until_no_error(host):
     await until(is_gone, "the error has ended")
 
 
+@pytest.mark.daily
 async def test_a_hidden_namespace_is_an_error_until_dockerd_is_found(docker):
     host, pid_file = docker.host, docker.host.run_path / "docker.pid"
     hidden = pid_file.rename(pid_file.with_name("elsewhere.pid"))

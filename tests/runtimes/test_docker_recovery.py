@@ -66,6 +66,7 @@ async def until_serves(docker, name):
     assert await docker("run", "--rm", "--net=weave", IMAGE, *fetch(f"{name}.weave.local"))
 
 
+@pytest.mark.daily
 async def test_names_and_endpoints_outlast_the_node(docker):
     host = docker.host
     for name in ("db", "web"):

@@ -52,6 +52,7 @@ async def _has_routes(docker: Docker, name: str, ipv4: str, ipv6: str | None = N
     assert devices() == [ipv4, ipv6 or ipv4]
 
 
+@pytest.mark.daily
 async def test_routes_and_ports() -> None:
     async with Lab(2, containers=0) as lab:
         host, lan = lab.hosts

@@ -29,6 +29,7 @@ async def doctor(host: Host) -> str:
     return await host.weft_command("doctor", "--http-addr", host.http_socket, check=False)
 
 
+@pytest.mark.daily
 async def test_a_mac_address_moves_only_after_its_container_has_stopped(hosts: Hosts) -> None:  # noqa: F811
     docker, podman, _ = hosts
     await docker(*OURS, "prod")

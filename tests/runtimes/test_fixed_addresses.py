@@ -80,6 +80,7 @@ async def succeeds(podman: Podman5, name: str, command: str) -> None:
     await until(lambda: not podman.shell(script, check=False).returncode, script)
 
 
+@pytest.mark.daily
 async def test_hosts_give_up_their_address_while_their_containers_run(hosts: Hosts) -> None:
     docker, podman, lan = hosts
     subnet = "10.40.1.0/24"

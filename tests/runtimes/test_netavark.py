@@ -126,6 +126,7 @@ async def test_the_guide(pair: Pair) -> None:
     assert not any((await first.host.audit()).values())
 
 
+@pytest.mark.daily
 async def test_options_of_networks(pair: Pair) -> None:
     first, second = pair
     options = "--subnet 10.42.0.0/16 --ip-range 10.42.7.0/28 --gateway 10.42.0.1 -o mtu=1300"
@@ -270,6 +271,7 @@ def udp_socket(netns: str | Path) -> socket.socket:
         return found.run(lambda: socket.socket(type=socket.SOCK_DGRAM))
 
 
+@pytest.mark.daily
 async def test_next_to_podmans_own_network(pair: Pair) -> None:
     first, second = pair
     first("network create -d weave weave")
@@ -287,6 +289,7 @@ async def test_next_to_podmans_own_network(pair: Pair) -> None:
     await until(lambda: second.fetch(first.host.address, 8080) == "hello")
 
 
+@pytest.mark.daily
 async def test_quadlet(pair: Pair, tmp_path: Path) -> None:
     """Run the commands of the generated units, since the lab has no systemd."""
     first, second = pair
@@ -303,6 +306,7 @@ async def test_quadlet(pair: Pair, tmp_path: Path) -> None:
     await until(lambda: second.fetch(first.host.address, 8080) == "hello")
 
 
+@pytest.mark.daily
 async def test_compose(pair: Pair) -> None:
     first, _ = pair
     directory, run = first.node.directory, first.host.run_path
@@ -368,6 +372,7 @@ async def test_ipv6(tmp_path_factory: pytest.TempPathFactory) -> None:
         await is_clean(podman)
 
 
+@pytest.mark.daily
 async def test_node_is_down(pair: Pair) -> None:
     first, second = pair
     here = first.host.address
@@ -386,6 +391,7 @@ async def test_node_is_down(pair: Pair) -> None:
     assert second.fetch(here, 8080) == "hello"
 
 
+@pytest.mark.daily
 async def test_names_next_to_those_of_a_bridge(pair: Pair) -> None:
     podman, _ = pair
     start_upstream(podman.host)

@@ -165,6 +165,7 @@ def test_encryption_and_addresses(hosts: list[Machine]) -> None:
     Page("guides/addresses.md").replay(shell_on(*hosts))
 
 
+@pytest.mark.daily
 @two_hosts
 def test_members(hosts: list[Machine]) -> None:
     admin, other = hosts
@@ -188,6 +189,7 @@ def test_members(hosts: list[Machine]) -> None:
     assert re.fullmatch(r"weft-root-\w+\.key\n", admin.run("ls", "/var/lib/weave"))
 
 
+@pytest.mark.daily
 @two_hosts
 def test_monitoring_and_ipv6(hosts: list[Machine]) -> None:
     connect(*hosts)
@@ -215,6 +217,7 @@ def test_remove_node(hosts: list[Machine]) -> None:
     assert "100.0%" in first.run("weft", "status", "ipam")
 
 
+@pytest.mark.daily
 def test_service_firewalls_and_lans(hosts: list[Machine]) -> None:
     (host,) = hosts
     host.shell("echo 1 >/proc/sys/net/ipv4/ip_forward")
@@ -333,6 +336,7 @@ def test_health_checks_of_podman(hosts: list[Machine]) -> None:
     assert by_cni in host.run("weft", "ps")
 
 
+@pytest.mark.daily
 def test_host_access(hosts: list[Machine]) -> None:
     (host,) = hosts
     host.shell("echo 1 >/proc/sys/net/ipv4/ip_forward; weft launch --detach")
@@ -401,6 +405,7 @@ def test_policy_from_a_file(hosts: list[Machine]) -> None:
     page.replay(shell_on(*hosts, may_fail=True))
 
 
+@pytest.mark.daily
 def test_troubleshooting(hosts: list[Machine]) -> None:
     (host,) = hosts
     host.shell("ip route add 10.40.1.0/24 dev host0")
@@ -469,6 +474,7 @@ def test_troubleshooting_packets(hosts: list[Machine]) -> None:
     page.section("Packets are lost").replay(run)
 
 
+@pytest.mark.daily
 @two_hosts
 def test_web_ui(hosts: list[Machine]) -> None:
     """The line with kubectl is left out: it needs a cluster, and no program of the package."""

@@ -93,6 +93,7 @@ async def node(tmp_path: Path) -> AsyncIterator[SlowNode]:
             yield SlowNode(lab.hosts[0], tmp_path, held)
 
 
+@pytest.mark.daily
 async def test_a_burst_shares_the_flushes_of_a_slow_disk(
     node: SlowNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -121,6 +122,7 @@ async def test_calls_wait_their_turn_beyond_their_timeout(
     assert sum("eth0" in pod.links() for pod in pods) == 1
 
 
+@pytest.mark.daily
 async def test_a_burst_needs_more_files_than_the_node_may_open(
     node: SlowNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

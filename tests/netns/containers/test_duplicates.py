@@ -80,6 +80,7 @@ async def holds_across_restarts(lab: Lab, winner: Guest, loser: Guest, *options:
     assert await carrier_changes() == before
 
 
+@pytest.mark.daily
 async def test_of_two_joined_hosts_one_disconnects_its_container_until_the_address_is_free():
     async with Lab(2, containers=0) as lab:
         guests = [lab.new_guest(host, f"c{host.index}") for host in lab.hosts]

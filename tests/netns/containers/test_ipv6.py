@@ -62,6 +62,7 @@ class OnePodRuntime:
         self.pod.close()
 
 
+@pytest.mark.daily
 async def test_a_reused_address_is_reachable_within_a_second(lab: Lab) -> None:
     first, second = lab.hosts
     client, old = lab.new_guest(first, "client"), lab.new_guest(first, "old")
@@ -153,6 +154,7 @@ async def test_a_node_with_ipv6_refuses_a_small_mtu(lab: Lab) -> None:
     assert done.returncode != 0
 
 
+@pytest.mark.daily
 async def test_addresses_of_both_families_are_restored(tmp_path: Path) -> None:
     async with Lab(1, containers=0) as lab:
         (host,) = lab.hosts

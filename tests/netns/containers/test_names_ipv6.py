@@ -5,6 +5,8 @@ Ref: docs/guides/ipv6.md#dns, docs/protocol/dns.md#ipv6.
 
 from __future__ import annotations
 
+import pytest
+
 from tests.netns.containers.names import (
     FOREIGN,
     dig,
@@ -34,6 +36,7 @@ async def until_resolved(host: Host, name: str, *addresses: str) -> None:
     assert waited < 10.0
 
 
+@pytest.mark.daily
 async def test_names_of_both_families_and_of_ipv6_alone() -> None:
     async with Lab(3, containers=0) as lab:
         both, relay, only = lab.hosts

@@ -185,6 +185,7 @@ async def test_traffic_follows_a_container_that_moves_under_load(options: tuple[
         assert ping.duplicates == 0
 
 
+@pytest.mark.daily
 @pytest.mark.parametrize("kind", ["id 7", "external nolearning noudpcsum udp6zerocsumrx"])
 async def test_it_waits_for_another_holder_of_its_port(kind: str) -> None:
     """The second kind is that of Weave Net's datapath, beside which no device can be created."""

@@ -207,6 +207,7 @@ async def test_a_namespace_keeps_its_subnet_without_policy_watch_or_api(
             await until(lambda: UNRESERVED in labels(), "all nodes watch the Lease")
 
 
+@pytest.mark.daily
 async def test_a_running_pod_gets_a_lease_once_an_annotation_names_its_address(
     tmp_path: Path, pod: Workloads
 ) -> None:
@@ -223,6 +224,7 @@ async def test_a_running_pod_gets_a_lease_once_an_annotation_names_its_address(
             await until(lambda: holders(cluster).keys() == {own, reserved}, "its namespace's too")
 
 
+@pytest.mark.daily
 async def test_a_failing_lease_holds_up_no_other(
     tmp_path: Path, pod: Workloads, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -361,6 +363,7 @@ async def test_addresses_stay_unique_through_update_and_rollback(
                 pod(first, "default/rival", address).refusal(CniCode.ADDRESS_IN_USE)
 
 
+@pytest.mark.daily
 async def test_leased_addresses_are_claimed_in_the_ring_next_to_an_outside_host(
     tmp_path: Path, pod: Workloads
 ) -> None:

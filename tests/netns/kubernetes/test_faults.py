@@ -113,6 +113,7 @@ async def test_services_in_the_range_and_two_network_lists(tmp_path: Path) -> No
             await until_reported(cluster, host, "05-other.conflist", "remove 05-other.conflist")
 
 
+@pytest.mark.daily
 async def test_a_kernel_without_br_netfilter(tmp_path: Path) -> None:
     """The module cannot be unloaded for one host, so its settings are hidden there."""
     hide = """
@@ -130,6 +131,7 @@ async def test_a_kernel_without_br_netfilter(tmp_path: Path) -> None:
             )
 
 
+@pytest.mark.daily
 async def test_a_read_only_plugin_directory(tmp_path: Path) -> None:
     async with Lab(1) as lab:
         (host,) = lab.hosts

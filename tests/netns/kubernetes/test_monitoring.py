@@ -98,6 +98,7 @@ async def has_result(host: Host, query: str, wanted: dict[str, float] | None = N
     await until(is_there, f"{query} gives {wanted or 'a value'}", poll_s=0.2)
 
 
+@pytest.mark.daily
 async def test_prometheus_scrapes_a_cluster(tmp_path: Path) -> None:
     async with Lab(2, containers=0) as lab:
         first, second = lab.hosts

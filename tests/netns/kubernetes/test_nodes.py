@@ -44,6 +44,7 @@ async def owners(host: Host) -> dict[str, int]:
     return {one["NickName"]: one["NumIPs"] for one in (await host.addresses())["Peers"]}
 
 
+@pytest.mark.daily
 async def test_three_nodes_start_at_once_on_an_empty_cluster(
     tmp_path: Path, pods: list[Pod]
 ) -> None:
@@ -130,6 +131,7 @@ async def test_the_api_is_unreachable(tmp_path: Path, pods: list[Pod]) -> None:
                 await until(in_order, "the API is followed again", timeout_s=90)
 
 
+@pytest.mark.daily
 @pytest.mark.usefixtures("short_timers")
 async def test_a_node_is_replaced(tmp_path: Path, pods: list[Pod]) -> None:
     """The remaining nodes take over its addresses, and the new node gets some."""

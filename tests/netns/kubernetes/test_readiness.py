@@ -148,6 +148,7 @@ async def test_deleted_pods_forward_until_pods_with_other_settings_stand_by(tmp_
                 await pods[0].delete()
 
 
+@pytest.mark.daily
 async def test_a_node_that_is_held_back_adds_no_pod_by_its_old_list(tmp_path: Path) -> None:
     async with Lab(1, containers=0) as lab:
         (host,) = lab.hosts

@@ -58,6 +58,7 @@ async def have_one_ring(cluster: Cluster, ring: str) -> None:
         await connected(host, *(each for each in cluster.lab.hosts if each is not host))
 
 
+@pytest.mark.daily
 async def test_nodes_that_return_give_their_ring_up_and_name_their_pods(tmp_path: Path) -> None:
     async with Lab(3, containers=0) as lab:
         seed, other, new = lab.hosts
@@ -169,6 +170,7 @@ async def test_the_smaller_of_two_stored_rings_gives_way(tmp_path: Path) -> None
             await until(lambda: reaches(client, shop.addresses["server"]), "its pods go on")
 
 
+@pytest.mark.daily
 async def test_a_pod_that_has_served_stays_ready_while_its_account_is_refused(
     tmp_path: Path,
 ) -> None:

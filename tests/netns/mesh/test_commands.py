@@ -280,6 +280,7 @@ async def test_bad_input_is_one_line_and_nothing_half_done() -> None:
             assert not has_interface(host, BRIDGE)
 
 
+@pytest.mark.daily
 async def test_a_port_in_use_is_named() -> None:
     async with Lab(1) as lab:
         host = lab.hosts[0]

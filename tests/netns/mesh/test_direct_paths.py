@@ -140,6 +140,7 @@ async def test_the_kernel_forwards_and_silence_falls_back(trusted, stream_tool):
         assert ping.longest_gap_s < 3 + GAP_S
 
 
+@pytest.mark.daily
 async def test_a_third_party_tc_filter_is_named_for_paths_and_connections():
     """With frames under way, echoes notice the filter before heartbeats do."""
     async with without_tcp() as lab:

@@ -7,6 +7,7 @@ import time
 from functools import partial
 
 import anyio
+import pytest
 
 from tests.lab.numbered import BROADCAST, NumberedTraffic
 from tests.netns.support import counters, netns
@@ -19,6 +20,7 @@ pytestmark = netns()
 FREEZE_S = 6
 
 
+@pytest.mark.daily
 async def test_a_router_that_resumes_discards_the_floods_that_have_waited() -> None:
     async with Lab(4, topology="ring") as lab:
         await lab.start_weft("--no-discovery")

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import socket
 
+import pytest
+
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.base.ip import RECURSIVE_ROUTE
@@ -16,6 +18,7 @@ from weftnet.lab.lab import Lab
 pytestmark = netns()
 
 
+@pytest.mark.daily
 async def test_a_neighbour_gets_nothing_while_its_route_leads_into_the_overlay():
     async with Lab(2) as lab:
         await lab.start_weft("--no-packet-filter")

@@ -66,6 +66,7 @@ async def test_frames_get_around_blocked_udp() -> None:
         assert await lab.converged(overlay="fastdp") < 15
 
 
+@pytest.mark.daily
 async def test_a_hung_relay_is_avoided_and_keeps_its_fast_path() -> None:
     async with Lab(4, "ring") as lab:
         await start(lab)

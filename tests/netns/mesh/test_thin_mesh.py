@@ -91,6 +91,7 @@ async def test_two_nodes_without_a_connection_take_a_direct_path():
         await lab.wait_connected()
 
 
+@pytest.mark.daily
 async def test_all_reach_each_other_also_after_a_third_has_died():
     async with Lab(NODES) as lab:
         for host in lab.hosts[1:7:2]:

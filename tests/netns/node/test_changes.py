@@ -140,6 +140,7 @@ async def test_a_mistake_is_refused_before_anything_stops() -> None:
         assert (host.pids("control"), await stored(host)) == before
 
 
+@pytest.mark.daily
 async def test_set_changes_only_the_file_of_a_stopped_node() -> None:
     async with hosts_of_their_own(1) as lab:
         (host,) = lab.hosts

@@ -166,6 +166,7 @@ async def test_both_families_are_proved():
         await stage(first, fault, ("fail", "containers", "to far (fd00:32:"), on=second)
 
 
+@pytest.mark.daily
 async def test_a_node_that_hangs_has_died_or_was_stopped():
     async with Lab(1, containers=0) as lab:
         (host,) = lab.hosts
@@ -202,6 +203,7 @@ async def test_a_host_that_is_down_elsewhere_is_a_warning():
         await until_says(first, ("fail", "node", "reach no other host now: 2"))
 
 
+@pytest.mark.daily
 async def test_a_node_with_a_peers_file():
     async with Lab(2) as lab:
         for host in lab.hosts:

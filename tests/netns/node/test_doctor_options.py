@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 
+import pytest
+
 from tests.netns.support import netns
 from weftnet.cli.launch.stored import GUEST_FILE
 from weftnet.lab.host import weft_argv, weft_environment
@@ -28,6 +30,7 @@ async def store(host, arguments):
     await host.run("sh", "-c", 'echo "WEFT_ARGS=\\"$1\\"" >"$0"', str(GUEST_FILE), arguments)
 
 
+@pytest.mark.daily
 async def test_the_doctor_reads_the_options_as_a_launch_does():
     async with Lab(1, containers=0) as lab:
         (host,) = lab.hosts

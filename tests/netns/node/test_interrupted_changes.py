@@ -97,6 +97,7 @@ async def go_on(host: Host, step: str) -> None:
     await host.run("rm", f"/run/weave/{step}.hold")
 
 
+@pytest.mark.daily
 async def test_a_change_outlives_its_command_and_the_next_one_waits(tmp_path: Path) -> None:
     async with hosts_of_their_own(1) as lab:
         (host,) = lab.hosts

@@ -7,6 +7,7 @@ from contextlib import closing
 from pathlib import Path
 
 import anyio.to_thread
+import pytest
 
 from tests.cni.calls.runtime import STUB, Pod
 from tests.netns.containers.cni_calls import call
@@ -18,6 +19,7 @@ from weftnet.lab.lab import Lab
 pytestmark = netns(180)
 
 
+@pytest.mark.daily
 async def test_calls_go_on_through_a_handover_and_a_crash(tmp_path):
     plugin = tmp_path / "weave-net"
     plugin.symlink_to(STUB)

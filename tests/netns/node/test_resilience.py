@@ -288,6 +288,7 @@ async def test_an_idle_bridge_is_left_alone(lab: Lab) -> None:
     assert await _repairs(host) == repairs
 
 
+@pytest.mark.daily
 async def test_the_pipeline_forwards_while_no_worker_can_be_started() -> None:
     async with Lab(2) as lab:
         await lab.start_weft("--no-fastdp")

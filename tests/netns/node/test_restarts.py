@@ -2,6 +2,8 @@
 
 import signal
 
+import pytest
+
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.lab.lab import Lab
@@ -22,6 +24,7 @@ async def until_restarts(host, count):
     return await host.ask_weft("status")
 
 
+@pytest.mark.daily
 async def test_crashes_are_shown_with_their_reasons():
     async with Lab(1, containers=0) as lab:
         (host,) = lab.hosts

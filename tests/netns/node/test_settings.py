@@ -5,6 +5,8 @@ from __future__ import annotations
 import resource
 import signal
 
+import pytest
+
 from tests.netns.support import PASSWORD, netns
 from tests.waiting import until
 from weftnet.lab.host import weft_argv, weft_environment
@@ -53,6 +55,7 @@ async def test_options_and_password_last() -> None:
         assert (await host.run("find", "/var/lib/weave", "-type", "f")).stdout == ""
 
 
+@pytest.mark.daily
 async def test_a_refused_or_terminated_launch_leaves_no_node() -> None:
     async with Lab(1, containers=0) as lab:
         (host,) = lab.hosts

@@ -79,6 +79,7 @@ async def on_loopback(host: Host) -> AsyncIterator[str]:
         tasks.cancel_scope.cancel()
 
 
+@pytest.mark.daily
 async def test_a_browser_shows_the_containers_of_a_running_node(tmp_path: Path) -> None:
     def find_container(address: str) -> None:
         with browser(tmp_path) as chromium:

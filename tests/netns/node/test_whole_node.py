@@ -81,6 +81,7 @@ def test_launch_expose_crash_reset(tmp_path: Path) -> None:
     assert list(tmp_path.glob("weft-*")) == []
 
 
+@pytest.mark.daily
 @in_new_netns
 @pytest.mark.timeout(120)
 def test_a_host_whose_packet_filter_is_left_alone(tmp_path: Path) -> None:

@@ -24,13 +24,13 @@ from tests.runtimes.host import RuntimeLabHost, wait_for_cleanup
 from tests.waiting import until
 from weftnet.lab.lab import Lab
 
-pytestmark = [*docker.NEEDS_DOCKER, *netavark.NEEDS_PODMAN_5, pytest.mark.anyio]
+pytestmark = [*docker.NEEDS_DOCKER, *netavark.NEEDS_PODMAN_5, pytest.mark.anyio, pytest.mark.daily]
 
 SEEDS = [int(each) for each in os.environ.get("WEFT_SEEDS", "2,3").split(",")]
 #: A short life has no dead host, and probes connections and names only once after the start.
 LIVES = [
     pytest.param(1, False, id="short"),
-    *(pytest.param(seed, True, id=f"whole-{seed}", marks=pytest.mark.daily) for seed in SEEDS),
+    *(pytest.param(seed, True, id=f"whole-{seed}") for seed in SEEDS),
 ]
 _DRIVERS = ("weave", "weave", "bridge")
 
