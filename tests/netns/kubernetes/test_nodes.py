@@ -91,7 +91,7 @@ async def test_nodes_behind_nat_connect_by_an_external_ip(
             cluster.api.is_silent = True
             await home.stop_weft()
             cluster.start(home, **{mode: "1"})
-            await until(lambda: bool(home.pids("router")), "a router")
+            await until(lambda: "node ready" in home.weft.stderr(), "the node runs")
             await home.wait_established(1)
             await connected(home, server)
             assert await http_get(home, "/status/targets") == f"{server.address}|{public}\n"
