@@ -9,7 +9,7 @@ The router starts in this order:
 
 From then on the router needs control only for changes. In a handover
 (:mod:`weftnet.router.handover`), the sockets, the bridge port and the first snapshot come from the
-predecessor instead.
+predecessor instead, and the devices are not checked for conflicts again.
 """
 
 from __future__ import annotations
@@ -242,7 +242,8 @@ class Router:
                     for name, task in self._watchers(running).items():
                         tasks.start_soon(keep_running, name, task)
                     if handover is not None:
-                        # The MTU may be new. BridgeRepair tries again, and reports any error.
+                        # Apply a new MTU to the bridge before control passes it to the containers.
+                        # If that fails, BridgeRepair tries again, and reports the error.
                         with suppress(PlatformError):
                             await run_in_thread(ensure_bridge, running.bridge.layout)
                     running.announce()
@@ -548,7 +549,8 @@ def main(encoded: str) -> int:
         setup(settings.log_level, settings.log_format)
         if is_standby():
             _check_cold_start(settings)
-            usable_cpus()  # This reads the mounts once, so that frames do not wait for it.
+            # Only the first call is slow. In the handover, frames would have to wait for it.
+            usable_cpus()
         succeeds = wait_for_activation()
         anyio.run(
             partial(_serve, settings, succeeds=succeeds), backend_options={"use_uvloop": True}

@@ -1,6 +1,7 @@
 """The rules that forward published ports of the host to containers. Sans-IO.
 
-:mod:`.ruleset` puts them into the chains of the node's tables.
+:mod:`.ruleset` puts them into the chains of the node's tables, and :mod:`.publisher` maintains the
+sysctl and the conntrack entries that they need.
 """
 
 from __future__ import annotations
