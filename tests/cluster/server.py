@@ -135,6 +135,8 @@ class ApiServer:
         #: The time that each request takes.
         self.delay_s = 0.0
         self.bookmarks_s = 0.5
+        #: Keep the watches of Nodes open but send nothing, as just after a partition.
+        self.watches_lag = False
         self._generation = 0
         self._write_account(intermediate)
         app = Starlette(
@@ -359,6 +361,9 @@ class ApiServer:
     async def _stream(self, since: int, generation: int, end: float) -> AsyncIterator[bytes]:
         last = now = time.monotonic()
         while generation == self._generation and now < end:
+            if self.watches_lag:
+                await asyncio.sleep(_POLL_S)
+                continue
             with self._lock:
                 found = [change for change in self._changes if change[0] > since]
                 if found and since < self.oldest:

@@ -17,7 +17,8 @@ from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.kube_api import own_node, planner, reconciler, service
 from weftnet.kube_api.api import Api, Server
 from weftnet.kube_api.leases import Lease, Leases
-from weftnet.kube_api.peer_list import Member
+from weftnet.kube_api.nodes import HAS_RING, PEER, RING
+from weftnet.kube_api.peer_list import Member, PeerList, RingRecord
 from weftnet.kube_api.service import ClusterService
 
 pytestmark = pytest.mark.anyio
@@ -105,6 +106,7 @@ def server(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ApiServe
     """Start an API server with three nodes, and shorten all waits."""
     monkeypatch.setattr(planner, "GONE_S", 0.2)
     monkeypatch.setattr(reconciler, "_RESYNC_S", 0.2)
+    monkeypatch.setattr(reconciler, "_SPLIT_RESYNC_S", 0.2)
     monkeypatch.setattr(reconciler, "_WAITING_S", 0.05)
     monkeypatch.setattr(reconciler, "LEASE_S", 1.0)
     monkeypatch.setattr(service, "_POLL_S", 0.1)
@@ -322,6 +324,29 @@ async def test_a_stored_ring_counts_once_the_api_server_confirms_it(server: ApiS
             returning.ring_name = OTHER
             assert made.ring_problem() == seeding.ring_problem() == ""
             await until(lambda: OWN in str(server.annotations()), "it is listed")
+
+
+@pytest.mark.fake_clock
+async def test_a_lagging_watch_does_not_make_the_recorded_ring_count_as_lost(
+    server: ApiServer,
+) -> None:
+    node = FakeNode()
+    async with part(server, node):
+        await until(lambda: server.annotation("n1", "weft/ring") == OWN, "a ring")
+        # In a split, the node reads the ConfigMap often.
+        server.annotate("n3", {HAS_RING: "true", RING: "third"})
+        await anyio.sleep(0.5)
+        server.watches_lag = True
+        server.add_node("n4", "192.0.2.4")
+        server.annotate("n4", {PEER: OTHER, HAS_RING: "true", RING: OTHER})
+        theirs = PeerList(
+            entries={OTHER: Member(OTHER, "n4", "uid-of-n4")}, seed=OTHER, ring=RingRecord(OTHER, 2)
+        )
+        server.map["metadata"]["annotations"] = theirs.body(PeerList())["metadata"]["annotations"]
+        await anyio.sleep(1)
+        assert OTHER in server.annotations()["weft/ring"]
+        server.watches_lag = False
+        await until(lambda: node.prescribed == OTHER, "it has to give its ring up")
 
 
 @pytest.mark.fake_clock

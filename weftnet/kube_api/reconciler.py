@@ -30,7 +30,7 @@ from weftnet.kube_api.errors import BACKOFF_S, CONFLICT, NOT_FOUND, ApiError
 from weftnet.kube_api.events import NodeEvents
 from weftnet.kube_api.leases import Lease, Leases
 from weftnet.kube_api.members import Members
-from weftnet.kube_api.node_cache import NodeCache
+from weftnet.kube_api.node_cache import NodeCache, request_node
 from weftnet.kube_api.nodes import ClusterNode
 from weftnet.kube_api.peer_list import NAME, Member, PeerList
 from weftnet.kube_api.planner import LISTED_MAX, LocalPeer, Planner, SeedRing, Step, TakeOver, Write
@@ -302,8 +302,21 @@ class RingKeeper:
             await self._events.record("AddressesReclaimed", text, own.uid)
         return (step := self._planner.taken(peer)) is None or await self._write(step.content)
 
+    async def _is_seed_current(self) -> bool:
+        """Return whether the cache has the Node of the ConfigMap's seed as it is now.
+
+        A watch lags after a partition. The ring that the seed has just recorded would seem lost.
+        """
+        seed = self.members.listed.entries.get(self.members.listed.seed)
+        if seed is None:
+            return True
+        cached = self._node_cache.nodes.get(seed.node)
+        return await request_node(self._api, seed.node) == cached
+
     async def _write(self, content: PeerList) -> bool:
-        """Write the ConfigMap; return False if another node has written since."""
+        """Write the ConfigMap; return False if the content rests on outdated facts."""
+        if content.ring != self.members.listed.ring and not await self._is_seed_current():
+            return False
         body, maps = content.body(self.members.listed), _MAPS.format(self._namespace)
         try:
             if content.version:
