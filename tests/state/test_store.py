@@ -18,13 +18,33 @@ from weftnet.base.names import PeerName
 from weftnet.state import database, disk
 from weftnet.state.database import APPLICATION_ID, SCHEMA_VERSION, supports_strict
 from weftnet.state.file import make_private
-from weftnet.state.store import StateStore, StateWriteError
+from weftnet.state.store import StateStore, StateWriteError, put_name
 
 NAME = PeerName.parse("ce:01:00:00:00:01")
 
 
 def _prefix(directory: Path) -> str:
     return f"{directory}/sub/weft-"
+
+
+def test_closing_waits_for_a_thread_that_uses_the_file(tmp_path: Path) -> None:
+    has_begun = threading.Event()
+
+    def write_slowly() -> None:
+        with store.change() as connection:
+            has_begun.set()
+            time.sleep(0.1)
+            put_name(connection, NAME)
+
+    writer = threading.Thread(target=write_slowly)
+    with StateStore.open(_prefix(tmp_path)) as store:
+        writer.start()
+        has_begun.wait()
+    writer.join()
+    with pytest.raises(StateWriteError, match="closed"):
+        store.set_setting("late", "change")
+    with StateStore.open(_prefix(tmp_path)) as store:
+        assert store.name() == NAME
 
 
 def test_new_file_is_private_and_persistent(tmp_path: Path) -> None:

@@ -111,9 +111,13 @@ class StateStore:
             return cls(path)
 
     def close(self) -> None:
-        """Close and unlock the file."""
-        self._is_copy = False  # Otherwise a change after close() would open the file again.
-        self._held.close()
+        """Close and unlock the file once no thread uses it; leave it open on a stalled disk.
+
+        The module sqlite3 crashes the process if a connection is closed during a statement.
+        """
+        with suppress(DiskStalledError), self.disk.locked():
+            self._is_copy = False  # Otherwise a change after close() would open the file again.
+            self._held.close()
 
     def __enter__(self) -> Self:
         return self

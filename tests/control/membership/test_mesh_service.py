@@ -175,8 +175,8 @@ class MeshServices:
         member = MeshServiceWithFakeRouter(
             number, self.port, self._directory, self._password, ciphers, peers=texts, **more
         )
+        self._stack.enter_context(member.store)
         tasks = await self._stack.enter_async_context(anyio.create_task_group())
-        self._stack.callback(member.store.close)
         self._stack.callback(tasks.cancel_scope.cancel)
         await tasks.start(member.service.run)
         return member
