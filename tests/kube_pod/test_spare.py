@@ -28,10 +28,9 @@ def spare(tmp_path: Path) -> Iterator[Running]:
         assert running.wait() == 0
 
 
-def node(directory: Path) -> Supervised:
-    return scripted(
-        directory, WEFT_SPARE_SOCKET=str(directory / "spare"), WEAVE_PASSWORD="hush-hush"
-    )
+def node(directory: Path, slow_s: float = 0) -> Supervised:
+    path = str(directory / "spare")
+    return scripted(directory, slow_s=slow_s, WEFT_SPARE_SOCKET=path, WEAVE_PASSWORD="hush-hush")
 
 
 def until_known(spare: Running, times: int = 1) -> None:
@@ -55,14 +54,14 @@ def test_the_spare_runs_a_killed_node_until_its_container_restarts(
     assert (tmp_path / "spare").stat().st_mode & 0o077 == 0
 
 
-def test_a_restarted_container_gives_the_spare_a_head_start(
+def test_a_restarted_container_waits_until_the_node_of_the_spare_is_ready(
     spare: Running,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     monkeypatch.setenv("WEFT_SPARE_SOCKET", str(tmp_path / "spare"))
-    with node(tmp_path) as first:
+    with node(tmp_path, slow_s=3.5) as first:
         until_known(spare)
         assert main(["kube-node", "--version"]) == 0
         assert not capsys.readouterr().err
@@ -70,6 +69,9 @@ def test_a_restarted_container_gives_the_spare_a_head_start(
         until_sync(lambda: "was killed" in spare.stderr, "the spare begins")
         assert main(["kube-node", "--version"]) == 0
         assert "follows in a moment" in capsys.readouterr().err
+        assert first.notes.count("control start") == 2
+        assert main(["kube-node", "--version"]) == 0
+        assert not capsys.readouterr().err
 
 
 def test_a_stopped_node_stays_stopped(spare: Running, tmp_path: Path) -> None:

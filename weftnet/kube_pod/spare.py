@@ -31,9 +31,12 @@ STANDS_IN: Final = "WEFT_STANDS_IN"
 GOODBYE: Final = b"bye\n"
 #: Delay before the spare restarts its node, if that has exited by itself.
 _RESTART_S: Final = 1.0
-_HEAD_START_S: Final = 3.0
-#: Suffix of a file next to the socket, whose mtime says when the spare started the node.
-_BEGUN: Final = ".begun"
+#: Maximum time for which a restarted container waits for the spare's node.
+_HEAD_START_S: Final = 20.0
+_POLL_S: Final = 0.1
+#: Suffixes of two files next to the socket. The mtime of the first says when the spare started its
+#: node, and the second is that node's ready file.
+_BEGUN, _READY = ".begun", ".ready"
 
 
 def hello_message() -> bytes:
@@ -43,17 +46,23 @@ def hello_message() -> bytes:
 
 
 def give_head_start() -> None:
-    """Wait if the spare has only just begun to start its node.
+    """Wait while the spare starts its node.
 
-    After a first crash the kubelet restarts the container at once. Two nodes that start together
-    share the pod's processor time, and each takes twice as long.
+    After a first crash the kubelet restarts the container at once. The spare requests no CPU, so
+    on a busy host its node would stand still until this container's node had started as well.
     """
-    if path := os.environ.get(VARIABLE):
-        with suppress(OSError):
-            age_s = time.time() - os.stat(path + _BEGUN).st_mtime  # noqa: PTH116
-            if 0 <= age_s < _HEAD_START_S:
-                _log("the spare is starting the node; this container follows in a moment")
-                time.sleep(_HEAD_START_S - age_s)
+    if (path := os.environ.get(VARIABLE)) and _is_starting(path):
+        _log("the spare is starting the node; this container follows in a moment")
+        while _is_starting(path):
+            time.sleep(_POLL_S)
+
+
+def _is_starting(path: str) -> bool:
+    try:
+        age_s = time.time() - os.stat(path + _BEGUN).st_mtime  # noqa: PTH116
+    except OSError:
+        return False
+    return 0 <= age_s < _HEAD_START_S and not os.access(path + _READY, os.F_OK)
 
 
 def main() -> int:
@@ -80,13 +89,15 @@ def main() -> int:
                 _log("the node is ready in its own container")
                 remainder = lines.read()
             if first.endswith(b"\n") and remainder != GOODBYE:
-                with suppress(OSError):
-                    os.close(os.open(path + _BEGUN, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600))
                 _stand_in(listener, *json.loads(first))
 
 
 def _stand_in(listener: socket.socket, argv: list[str], environment: dict[str, str]) -> None:
     """Keep a node running here until the supervisor in the node's own container connects."""
+    path = listener.getsockname()
+    argv = [*argv, f"--ready-file={path}{_READY}"]
+    with suppress(OSError):
+        os.close(os.open(path + _BEGUN, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600))
     _log("the node's container was killed; starting the node here")
     while True:
         try:
@@ -101,6 +112,8 @@ def _stand_in(listener: socket.socket, argv: list[str], environment: dict[str, s
                 os.kill(pid, signal.SIGTERM)
                 os.waitpid(pid, 0)
                 os.close(ended)
+        with suppress(OSError):  # nobody should wait for a node that has failed or handed over
+            os.unlink(path + _BEGUN)  # noqa: PTH108
         if select.select([listener], [], [], _RESTART_S)[0]:
             return
 

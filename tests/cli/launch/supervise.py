@@ -1,6 +1,6 @@
 """This program runs a Supervisor with any two commands as its children.
 
-supervise.py '["argv"...]' '["argv"...]'
+supervise.py '["argv"...]' '["argv"...]' [--ready-file=PATH]
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class _TakenLock:
 
 if __name__ == "__main__":
     log.setup("debug")
-    ready_file = os.environ.get("READY_FILE")
+    ready_file = "".join(sys.argv[3:]).removeprefix("--ready-file=") or os.environ.get("READY_FILE")
     supervisor = Supervisor(
         Commands(json.loads(sys.argv[1]), json.loads(sys.argv[2]), with_our_code(os.environ)),
         lock=_TakenLock() if "STANDS_BY" in os.environ else None,
