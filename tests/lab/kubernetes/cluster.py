@@ -25,11 +25,13 @@ from typing import Any, Final, Self
 import anyio
 from anyio import to_thread
 
+from tests.lab.cgroups import confine
 from tests.lab.kubernetes import programs, settings
 from tests.lab.kubernetes.node import START_TIMEOUT_S, KubeNode
 from tests.lab.oci_image import build_image
 from weftnet.base.address_plan import FAMILIES
 from weftnet.base.ip import Family
+from weftnet.lab.cgroups import is_v2
 from weftnet.lab.lab import Lab
 from weftnet.lab.process import CommandError, Completed
 
@@ -41,6 +43,9 @@ _KUBECTL_TIMEOUT_S: Final = 60.0
 READY_TIMEOUT_S: Final = 240.0
 #: The arguments by which kubectl finds Weftnet.
 DAEMON_SET: Final = ("--namespace=kube-system", "daemonset/weave-net")
+#: With cgroup v1, each of a cluster's dozen programs would have as much CPU weight as the pods of
+#: all nodes together. On a real node, the pods have at least as much as all services together.
+_PODS_WEIGHT: Final = 12 * 1024
 
 
 class Cluster:
@@ -96,6 +101,9 @@ class Cluster:
             for node in self.nodes:
                 group.start_soon(node.prepare)
                 self._accounts.add_node(node.name)
+        if not (self._pod_cgroups or is_v2()):
+            pods = confine(self.lab.namespaces.control_group, "cpu", ())
+            (pods / "cpu.shares").write_text(str(_PODS_WEIGHT))
         await self._start_control_plane()
         certificate = (self._path(_CERTIFICATES) / "apiserver.crt").read_text()
 
