@@ -67,6 +67,10 @@ async def test_the_policies_of_a_restored_etcd_are_enforced(
             (await first.host.run("timeout", "2", "bash", "-c", connect, check=False)).returncode
         )
 
+    async def kubelets_know_pods() -> bool:
+        pods = servers.pods.values()
+        return not any([(await cluster.ask("exec", pod, "--", "true")).returncode for pod in pods])
+
     await cluster.apply(json.dumps(DENY_INGRESS))
     await until(is_denied, "the policy is enforced", poll_s=0.5)
     await with_etcd_stopped("cp -a etcd/member snapshot")
@@ -85,6 +89,7 @@ async def test_the_policies_of_a_restored_etcd_are_enforced(
         node.start_kubelet()
     await until(is_denied, "the restored policy is enforced", timeout_s=60, poll_s=0.5)
     await cluster.kubectl("delete", "networkpolicy/closed")
+    await until(kubelets_know_pods, "the restarted kubelets have their pods", poll_s=0.5)
     await all_answer(cluster, servers)
 
 
