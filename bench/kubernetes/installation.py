@@ -22,6 +22,7 @@ from tests.lab.kubernetes.traffic import flowing, tcp_mbps
 
 ROUNDS: Final = 3
 PODS: Final = 3
+INSTALLATIONS: Final = 5
 UPDATES: Final = 5
 LOAD_ROUNDS: Final = 5
 #: A runtime uses the first network list by name.
@@ -49,14 +50,11 @@ async def run() -> Figures:
         WeftError: the cluster does not start on this machine, or a step failed.
     """
     figures = Figures()
+    ready_s = [await _installation_s() for _ in range(INSTALLATIONS)]
+    text = "from kubectl apply until three nodes are Ready, image present"
+    figures.median("apply_to_ready_s", ready_s, text, at_most(12, aim=8), "0.00 s")
     async with Cluster(3) as cluster:
-        # the controllers run once they have made this account
-        await cluster.kubectl("wait", "--for=create", "serviceaccount/default")
-        begun = time.monotonic()
         await cluster.install()
-        ready_s = time.monotonic() - begun
-        text = "from kubectl apply until three nodes are Ready, image present"
-        figures.put("apply_to_ready_s", ready_s, text, at_most(12, aim=8), "0.00 s")
         servers = await web.start(cluster)
         await cluster.rolled_out()
         print("  pod starts", flush=True)
@@ -87,6 +85,16 @@ async def run() -> Figures:
     print("  a saturated node", flush=True)
     await _idle_and_saturated(figures)
     return figures
+
+
+async def _installation_s() -> float:
+    """Return the time from ``kubectl apply`` until the nodes of a new cluster are Ready."""
+    async with Cluster(3) as cluster:
+        # the controllers run once they have made this account
+        await cluster.kubectl("wait", "--for=create", "serviceaccount/default")
+        begun = time.monotonic()
+        await cluster.install()
+        return time.monotonic() - begun
 
 
 async def _idle_and_saturated(figures: Figures) -> None:
