@@ -6,7 +6,7 @@ the spare and sends its command line and environment. If the connection ends wit
 :data:`GOODBYE`, the spare runs that command. When the node's own container has restarted and waits
 to take over, the spare stops its node, which hands over as in an update.
 
-The spare has no settings of its own, so its node cannot differ from the original. It imports few
+The spare has no settings of its own, so its node has those of the original. It imports few
 modules to save memory, because it waits on every host for months.
 """
 
@@ -58,6 +58,7 @@ def give_head_start() -> None:
 
 
 def _is_starting(path: str) -> bool:
+    """Return whether the spare at this socket has just started a node that is not ready yet."""
     try:
         age_s = time.time() - os.stat(path + _BEGUN).st_mtime  # noqa: PTH116
     except OSError:
@@ -95,6 +96,7 @@ def main() -> int:
 def _stand_in(listener: socket.socket, argv: list[str], environment: dict[str, str]) -> None:
     """Keep a node running here until the supervisor in the node's own container connects."""
     path = listener.getsockname()
+    # The last option wins. Unlike the node's usual ready file, both containers see this one.
     argv = [*argv, f"--ready-file={path}{_READY}"]
     with suppress(OSError):
         os.close(os.open(path + _BEGUN, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600))
