@@ -31,7 +31,6 @@ from weftnet.doctor.check import CONTAINERS, FAIL, OK, WARN, Check, either
 from weftnet.doctor.kubernetes import examine_cluster
 from weftnet.doctor.lans import examine_lans
 from weftnet.doctor.managers import examine_managers
-from weftnet.doctor.ports import NodePorts, examine_ports
 from weftnet.doctor.reported import with_report
 from weftnet.doctor.weave_docker import examine_docker, examine_docker_host, examine_docker_version
 from weftnet.host import bridge as bridges
@@ -80,7 +79,6 @@ class DoctorOptions(msgspec.Struct, frozen=True):
         files: translates paths of the host into the paths that this process sees.
         node: the JSON report of the node that runs on this host, or None if no node runs.
         api: the addresses of the node's HTTP API.
-        listeners: the addresses on which the node serves status and metrics.
         plan: the IPv6 prefix, and the address families for which the host is checked.
         launch: the node's options.
         has_served: whether a node has run on this host.
@@ -93,7 +91,6 @@ class DoctorOptions(msgspec.Struct, frozen=True):
     files: HostFiles = msgspec.field(default_factory=HostFiles)
     node: dict[str, Any] | None = None
     api: tuple[str, ...] = ()
-    listeners: tuple[str, ...] = ()
     plan: AddressPlan = IPV4_ONLY
     launch: LaunchOptions = msgspec.field(default_factory=LaunchOptions)
     has_served: bool = False
@@ -150,7 +147,6 @@ async def _examine(options: DoctorOptions) -> list[Check]:
             checks.append(Check("nft", WARN, problem, "upgrade nftables"))
         checks += await _guarded("nftables", _nftables, options)
         checks += await _guarded("forward policy", _forward_policy, options)
-        checks += await _guarded("ports", _ports, options)
         checks += await _guarded("iptables", _iptables, options)
         checks += await _guarded("Weave Net", _weave_net, options)
     checks += examine_docker(options.files)
@@ -475,11 +471,6 @@ async def _forward_policy(options: DoctorOptions) -> list[Check]:
         is_suspect = blocker.scope is Scope.UNKNOWN
         checks.append(Check(name, result, detail, remedy, None, blocker.is_liftable, is_suspect))
     return checks
-
-
-async def _ports(options: DoctorOptions) -> list[Check]:
-    port, listeners = options.launch.port, options.listeners
-    return await examine_ports(NodePorts.of(options.node, port, listeners, options.bridge))
 
 
 async def _overlay(options: DoctorOptions, bridge: str) -> Overlay:

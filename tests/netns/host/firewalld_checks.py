@@ -2,22 +2,11 @@
 
 from __future__ import annotations
 
-import re
-import shlex
-import socket
-from concurrent.futures import ThreadPoolExecutor
-
-import anyio
-
 from tests.netns.firewalld import Firewalld
 from tests.netns.host.nft_checks import filter_warning
 from tests.waiting import until
 from weftnet.base.ip import Family
-from weftnet.doctor.check import OK, Check
-from weftnet.doctor.ports import NodePorts, Peer, examine_ports
 from weftnet.lab.lab import Lab
-from weftnet.lab.namespaces import Namespace
-from weftnet.lab.syscalls import CLONE_NEWNET, setns
 
 
 async def check_denies_hold(firewalld: Firewalld) -> str:
@@ -69,42 +58,3 @@ async def check_denies_hold(firewalld: Firewalld) -> str:
             shown = await host.weft_command(command, "--http-addr", host.http_socket, check=False)
             assert all(f"daddr {each} drop" in shown for each in denied)
         return table
-
-
-def commands(check: Check) -> list[str]:
-    """Return the commands of a remedy."""
-    return re.findall(r"(?:run|with) '([^']+)'", check.remedy)
-
-
-def closed_ports(host: Namespace, ports: NodePorts) -> list[Check]:
-    """Return the faults that the check of the ports finds on a host."""
-    with ThreadPoolExecutor(1, initializer=setns, initargs=(host.net_fd, CLONE_NEWNET)) as pool:
-        found = pool.submit(anyio.run, examine_ports, ports).result()
-    return [each for each in found if each.state != OK]
-
-
-async def check_closed_ports(firewalld: Firewalld) -> None:
-    """Close the ports by the uplink's zone and by a rich rule, and follow each remedy."""
-    async with Lab(2, containers=0) as lab:
-        host, outside = lab.hosts
-        ports = NodePorts(6783, (Peer("outside", (outside.address,)),))
-        await firewalld.start(host)
-
-        def connects() -> bool:
-            with outside.call(socket.socket) as client:
-                client.settimeout(0.3)
-                return client.connect_ex((host.address, 6783)) == 0
-
-        assert closed_ports(host.namespace, ports) == []
-        deny = f"rule family=ipv4 source address={outside.address} drop"
-        with host.call(lambda: socket.create_server(("", 6783))):
-            for change in ("--change-interface=eth0", f"--add-rich-rule={deny}"):
-                await firewalld.command(host, "--zone=work", change)
-                (found,) = closed_ports(host.namespace, ports)
-                assert "inbound TCP 6783, UDP 6783, UDP 6784" in found.detail
-                assert not connects()
-                for tool, *words in map(shlex.split, commands(found)[0].split(" && ")):
-                    assert (tool, "--zone=work" in words) == ("firewall-cmd", True)
-                    await firewalld.command(host, *words)
-                assert connects()
-                assert closed_ports(host.namespace, ports) == []

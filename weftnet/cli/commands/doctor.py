@@ -125,7 +125,7 @@ def _settings(
     """
     from msgspec.structs import replace
 
-    from weftnet.api.http_addr import TcpAddr, parse_http_addrs
+    from weftnet.api.http_addr import parse_http_addrs
     from weftnet.base.address_plan import parse_plan
     from weftnet.cli.commands.ranges import last_run
     from weftnet.doctor.examination import DoctorOptions
@@ -148,12 +148,6 @@ def _settings(
         has_served=report is not None or (last is not None and last.has_served),
         has_own_range=range_ is None,
         api=tuple(map(str, parse_http_addrs(http_addr))),
-        listeners=tuple(
-            str(address)
-            for text in (own.status_addr, own.metrics_addr)
-            for address in parse_http_addrs(text)
-            if isinstance(address, TcpAddr)
-        ),
         plan=parse_plan(
             prefix or ipam.get("Prefix6") or own.ipalloc_range6,
             families or ipam.get("IPFamilies") or own.ip_families,

@@ -45,8 +45,7 @@ BRIDGE: Final = "bridge"
 #: Chains are followed to this depth; nftables allows 16.
 DEPTH_MAX: Final = 32
 #: The hooks that packets between containers traverse. At the input and output hooks, this module
-#: examines only chains of the bridge family, because their drops also stop ARP. The module
-#: ``chain_packets`` analyses the node's own packets.
+#: examines only chains of the bridge family, because their drops also stop ARP.
 _BETWEEN: Final = ("prerouting", FORWARD, "postrouting")
 _HOOKS: Final = (*_BETWEEN, "input", "output")
 #: Family → the protocols that containers always need.

@@ -47,12 +47,10 @@ from weftnet.host.firewall.chain_analysis import (
 from weftnet.host.firewall.chain_editors import Editor, by_table, read_table
 from weftnet.host.firewall.chain_flows import PORTS, Overlay
 from weftnet.host.firewall.chain_openings import Edit, Plan, edits, plan
-from weftnet.host.firewall.chain_packets import INBOUND_HOOKS, OUTBOUND_HOOKS
 from weftnet.host.firewall.chain_rules import IN, OUT, Rule, Table
 from weftnet.host.firewall.docker_rules import shielded
-from weftnet.linux.packet_filter import ipset, nft
+from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import find_iptables, legacy_tables
-from weftnet.linux.packet_filter.nft_elements import find_keys
 
 BACKEND_VARIABLE: Final = "IPTABLES_BACKEND"
 #: Maximum number of deny rules reported for one chain and :class:`Scope`. Without a limit, a ban
@@ -86,13 +84,6 @@ _LEGACY: Final[Mapping[str, Mapping[str, tuple[str, ...]]]] = {
     "ip6": _IPTABLES,
     BRIDGE: _EBTABLES,
 }
-_OF_HOST: Final = {
-    "filter": ("input", "output"),
-    "mangle": ("prerouting", "input", "output", "postrouting"),
-    "raw": ("prerouting", "output"),
-}
-#: The legacy tables and hooks that the host's own packets traverse, by family.
-_LEGACY_OF_HOST: Final = {"ip": _OF_HOST, "ip6": _OF_HOST}
 
 
 class Backend(StrEnum):
@@ -286,39 +277,9 @@ async def _chains(backend: Backend) -> list[Chain]:
     return found
 
 
-async def read_host_chains() -> dict[Chain, Editor]:
-    """Read the third-party chains that the host's own packets pass, where a tool for them exists.
-
-    Raises:
-        NftError: a tool refused.
-    """
-    hooks = (*INBOUND_HOOKS, *OUTBOUND_HOOKS)
-    listed = third_party_chains(await nft.list_chains(), hooks, ("filter", "route"))
-    found = [each for each in listed if each.family != BRIDGE]
-    found += [each for each in legacy_chains(_LEGACY_OF_HOST) if await has_tool(each)]
-    editors: dict[Chain, Editor] = {}
-    for chains in by_table(found):
-        first = chains[0]
-        if first.is_legacy or not await nft.is_dormant(first.family, first.table):
-            editors |= dict.fromkeys(chains, await read_table(chains))
-    return editors
-
-
-def find_in_set(chain: Chain, name: str, keys: Sequence[bytes]) -> set[bytes] | None:
-    """Look keys up in a set that a rule of this chain names; None if that is impossible. Blocks."""
-    try:
-        if name.startswith("@@"):
-            return ipset.find_addresses(name[2:], keys)
-        return find_keys(chain.family, chain.table, name[1:], keys)
-    except OSError:
-        return None
-
-
-def legacy_chains(
-    layout: Mapping[str, Mapping[str, tuple[str, ...]]] = _LEGACY,
-) -> Iterator[Chain]:
+def legacy_chains() -> Iterator[Chain]:
     """Yield the base chains of the legacy tables that exist."""
-    for family, hooks in layout.items():
+    for family, hooks in _LEGACY.items():
         for table in sorted(legacy_tables(family) & hooks.keys()):
             for hook in hooks[table]:
                 yield Chain(family, table, hook.upper(), hook, True, is_early=table != "filter")

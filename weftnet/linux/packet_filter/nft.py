@@ -29,7 +29,7 @@ from weftnet.base.user_namespace import in_user_namespace
 from weftnet.linux.errors import NO_TASK
 from weftnet.linux.netlink import SMALL_BUFFER
 from weftnet.linux.netns import Netns
-from weftnet.linux.packet_filter import nft_chains, nft_parts
+from weftnet.linux.packet_filter import nft_parts
 from weftnet.linux.packet_filter.nft_chains import KernelRule, dump_chains, dump_rules, has_owner
 from weftnet.linux.packet_filter.nft_parts import Part
 
@@ -258,11 +258,6 @@ async def list_rules(family: str, table: str, chain: str = "") -> list[KernelRul
 async def is_owned(family: str, table: str) -> bool:
     """Return whether a table has an owner, which alone can change it. May raise NftError."""
     return await _ask_kernel(has_owner, family, table)
-
-
-async def is_dormant(family: str, table: str) -> bool:
-    """Return whether a table is dormant, so that no packet enters it. May raise NftError."""
-    return await _ask_kernel(nft_chains.is_dormant, family, table)
 
 
 async def _ask_kernel[T](request: Callable[..., T], *names: str) -> T:

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -90,26 +89,6 @@ def read_keys(family: str, table: str, name: str) -> list[Key]:
         elif found and isinstance(first := found[-1], bytes):
             # nft also writes an interval end at key 0, which has no start and is skipped here.
             found[-1] = Interval(first, _shifted(key, -1))
-    return found
-
-
-def find_keys(family: str, table: str, name: str, keys: Iterable[bytes]) -> set[bytes]:
-    """Return the keys among ``keys`` that a set contains, directly or in an interval.
-
-    Each key is looked up singly, so the size of the set does not matter. This call blocks.
-
-    Raises:
-        OSError: the kernel refused, for example because the set's keys have another length.
-    """
-    head, found = _head(family, table, name), set[bytes]()
-    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
-        for key in keys:
-            with suppress(FileNotFoundError):
-                kernel.request(
-                    _GET_ELEMENTS,
-                    head + _nest(_elements(key), uapi.NFTA_SET_ELEM_LIST_ELEMENTS),
-                )
-                found.add(key)
     return found
 
 
