@@ -23,6 +23,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, TextIO
 
 from weftnet.base.names import NICKNAME_LEN_MAX
+from weftnet.base.text import printable
 
 LEVELS: Final = ("debug", "info", "warning", "error")
 FORMATS: Final = ("kv", "json")
@@ -61,7 +62,9 @@ class Nicknames:
         if not _BARE_NAME.fullmatch(name):
             return ""
         nick = self._known.get(bytes.fromhex(name.replace(":", "")), "")[:NICKNAME_LEN_MAX]
-        return "".join(char if char.isprintable() and char not in ' "=()' else "_" for char in nick)
+        if printable(nick) != nick:
+            nick = "".join(char if char.isprintable() else "_" for char in nick)
+        return re.sub(r'[ "=()]', "_", nick)
 
     def add_to(self, text: str) -> str:
         """Return the text with the nickname appended to each known peer name that has none yet."""

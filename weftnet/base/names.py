@@ -17,6 +17,8 @@ from typing import Final, Self
 
 import msgspec
 
+from weftnet.base.text import printable
+
 NAME_LEN: Final = 6
 MAC_LEN: Final = 6
 NICKNAME_LEN_MAX: Final = 255
@@ -122,7 +124,7 @@ def parse_nickname(text: str) -> str:
         raise ValueError("a nickname must not be empty")
     if len(text) > NICKNAME_LEN_MAX:
         raise ValueError(f"a nickname has at most {NICKNAME_LEN_MAX} characters")
-    if not text.isprintable() or any(char in " ()" for char in text):
+    if printable(text) != text or any(char in " ()" for char in text):
         raise ValueError(f"nickname {text!r} holds blanks, brackets or control characters")
     return text
 

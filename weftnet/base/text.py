@@ -2,7 +2,26 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
+from typing import Final
+
+#: Persian, the Indic scripts and emoji are spelt with the zero-width joiner and non-joiner. After
+#: an ASCII character, a joiner would only make two different names look the same.
+_JOINER: Final = r"(?<=[^\x00-\x7f\u200c\u200d])[\u200c\u200d]"
+_NOT_PLAIN: Final = re.compile(rf"(?!{_JOINER})[^ -~]")
+
+
+def printable(text: str) -> str:
+    r"""Return ``text`` with each unprintable character escaped, as in ``\x1b`` or ``\u202e``."""
+    return text if text.isprintable() else _NOT_PLAIN.sub(_escaped, text)
+
+
+def _escaped(found: re.Match[str]) -> str:
+    char = found[0]
+    if char.isprintable():
+        return char
+    return f"\\x{ord(char):02x}" if char.isascii() else ascii(char)[1:-1]
 
 
 def list_some(texts: Sequence[str], most: int = 3, separator: str = ", ") -> str:

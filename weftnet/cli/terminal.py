@@ -51,7 +51,8 @@ def display_width(text: str) -> int:
     """Count the columns that text takes on a terminal; colours and combining marks take none."""
     if text.isascii() and text.isprintable():
         return len(text)
-    visible = (each for each in _COLOURS.sub("", text) if not unicodedata.combining(each))
+    plain = _COLOURS.sub("", text)
+    visible = (each for each in plain if unicodedata.category(each) not in ("Mn", "Me", "Cf"))
     return sum(2 if unicodedata.east_asian_width(each) in "WF" else 1 for each in visible)
 
 

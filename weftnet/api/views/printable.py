@@ -12,6 +12,10 @@ from typing import Any, Final
 
 import msgspec
 
+from weftnet.base.text import printable
+
+__all__ = ["ABSENT", "NIL", "Absent", "Nil", "json_bytes", "json_text", "printable"]
+
 #: Characters that a JSON encoder does not escape, but that terminals may act on: DEL, C1 controls,
 #: line separators and marks of text direction.
 _UNSAFE: Final = (
@@ -49,13 +53,6 @@ class Absent:
 ABSENT: Final = Absent()
 
 
-def printable(text: str) -> str:
-    r"""Return ``text`` with each unprintable character escaped, as in ``\x1b`` or ``\u202e``."""
-    if text.isprintable():
-        return text
-    return "".join(char if char.isprintable() else _escaped(char) for char in text)
-
-
 def json_bytes(value: Any, indent: int = 0) -> bytes:
     """Encode ``value`` as JSON, on one line or indented.
 
@@ -80,11 +77,3 @@ def _null(value: Any) -> None:
     """
     if not isinstance(value, Nil | Absent):
         raise NotImplementedError(f"{type(value).__name__} has no JSON")
-
-
-def _escaped(char: str) -> str:
-    return char.encode("ascii", "backslashreplace").decode() if ord(char) > 127 else _ascii(char)
-
-
-def _ascii(char: str) -> str:
-    return f"\\x{ord(char):02x}"

@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Final
 
 from weftnet.base.names import PeerName
+from weftnet.base.text import printable
 from weftnet.ipam.allocator.lookups import ListedNick
 from weftnet.ipam.options import KnownPeer
 from weftnet.ipam.ring.paxos import NodeId
@@ -65,9 +66,9 @@ class PeerRegistry:
             if not nick and self._gossiped.get(peer):
                 continue  # the sender knows that the peer exists, not its nickname
             if peer in self._gossiped or len(self._gossiped) < _NICKS_MAX:
-                printable = nick if nick.isprintable() else ascii(nick)[1:-1]
-                changed |= self._gossiped.get(peer) != printable
-                self._gossiped[peer] = printable
+                shown = printable(nick)
+                changed |= self._gossiped.get(peer) != shown
+                self._gossiped[peer] = shown
         return changed
 
     def forget(self, names: Iterable[PeerName], owners: set[int]) -> None:
