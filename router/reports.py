@@ -15,7 +15,7 @@ from weftnet.base.ip import join_host_port
 from weftnet.contract.counters import Counter
 from weftnet.contract.ipc import ForwarderReport, MacReport, PeerSpec
 from weftnet.contract.overlays import FAST, TCP, LinkState
-from weftnet.contract.status import LOSSY
+from weftnet.contract.status import LOSSY, OVER_TCP
 from weftnet.native import lib
 from weftnet.native.datapath import Datapath, ForwarderStats
 from weftnet.native.fast import FastCounts
@@ -178,6 +178,7 @@ def _with_sleeve(report: ForwarderReport, sleeve: SleeveConnection, now: float) 
         report,
         conn=sleeve.conn,
         overlay=TCP if forwarder.on_stream else report.overlay,
+        not_fast=OVER_TCP if forwarder.on_stream else report.not_fast,
         state=forwarder.state.value,
         pmtu_bytes=forwarder.path.kernel_bytes,
         rtt_us=round(forwarder.rtt_s * 1e6),

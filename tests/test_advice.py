@@ -16,8 +16,11 @@ from tests.api.views import SEEDED, seen
 from tests.tree import ROOT
 from weftnet.api.node_view import Remedies
 from weftnet.api.views.warnings import warnings
-from weftnet.contract.members import MemberRecord, MemberRole, MembersView
+from weftnet.contract.advice import removal
+from weftnet.contract.members import LOST_ADMIN_REMEDY, MemberRecord, MemberRole, MembersView
 from weftnet.contract.warnings import WarningCode
+from weftnet.control.ping import causes
+from weftnet.control.ping.network import Network
 from weftnet.ipam.status import Waiting, WaitReason
 from weftnet.kube_pod.control import PodRemedies
 
@@ -84,12 +87,11 @@ def lost_owner(
         (None, False, Remedies(), "run 'weft rmpeer NAME'"),
         (MemberRole.MEMBER, True, Remedies(), "run 'weft revoke --gone NAME' on an admin"),
         (MemberRole.MEMBER, False, Remedies(), "run 'weft rmpeer NAME'"),
-        (MemberRole.REVOKED, True, Remedies(), "run 'weft rmpeer NAME'"),
         (
             MemberRole.ADMIN,
             True,
             Remedies(),
-            "run 'weft admin remove --revoke --gone --keep all NAME'",
+            f"{LOST_ADMIN_REMEDY}, and then 'weft admin remove --revoke --gone --keep all NAME'",
         ),
         (MemberRole.MEMBER, True, PodRemedies(), "delete its Node"),
     ],
@@ -102,6 +104,32 @@ def test_the_removal_of_an_owner_comes_last_and_fits_the_network(role, locked, r
     assert re.match("check that .* runs, .* open on both hosts: run 'weft doctor'", first)
     assert last.startswith(f"only if the host is gone for good, {action}")
     assert last.endswith("would be allocated twice")
+
+
+@pytest.mark.parametrize("is_reachable", [True, False])
+def test_another_admin_is_advised_only_if_one_is_reachable(is_reachable):
+    admins = (
+        MemberRecord("lost", "h1", "", MemberRole.ADMIN),
+        MemberRecord("other", "h2", "", MemberRole.ADMIN, is_reachable),
+    )
+    action = removal("lost", MembersView("ab", True, "", admins))
+    assert action.endswith("on another admin") == is_reachable
+    assert (LOST_ADMIN_REMEDY in action) != is_reachable
+
+
+@pytest.mark.parametrize("role", [MemberRole.REVOKED, MemberRole.LAPSED])
+def test_a_former_member_is_not_called_unreachable(role):
+    ours, theirs = SEEDED.shares
+    view = replace(
+        seen(replace(SEEDED, shares=(ours, replace(theirs, reachable=False)))),
+        members=MembersView("ab", True, "", (MemberRecord(str(theirs.peer), "h2", "", role),)),
+    )
+    (found,) = (each for each in warnings(view) if each.code is WarningCode.OWNER_UNREACHABLE)
+    assert f"(host2) is {role}; " in found.text
+    assert "port" not in found.remedy
+    assert f"'weft rmpeer {theirs.peer}'" in found.remedy
+    assert not is_harmful(found.remedy)
+    assert causes.gone(Network(view, {}), "h2", [], str(theirs.peer)).text == f"h2 is {role}"
 
 
 def _text(node: ast.AST) -> str | None:

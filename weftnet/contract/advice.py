@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from weftnet.contract.members import MemberRole, MembersView
+from weftnet.contract.members import LOST_ADMIN_REMEDY, MemberRole, MembersView
 
 #: The danger of freeing the addresses of a host that is alive.
 DOUBLE_ALLOCATION: Final = "addresses that are still in use there would be allocated twice"
@@ -42,7 +42,10 @@ def removal(name: str, members: MembersView | None) -> str:
     listed = members.members if members is not None and members.locked else ()
     roles = {each.role for each in listed if each.name == name}
     if MemberRole.ADMIN in roles:
-        return f"run 'weft admin remove --revoke --gone --keep all {name}' on another admin"
+        command = f"'weft admin remove --revoke --gone --keep all {name}'"
+        if any(each.role is MemberRole.ADMIN and each.reachable for each in listed):
+            return f"run {command} on another admin"
+        return f"{LOST_ADMIN_REMEDY}, and then {command} on that new admin"
     if MemberRole.MEMBER in roles:
         return f"run 'weft revoke --gone {name}' on an admin"
     return f"run 'weft rmpeer {name}'"

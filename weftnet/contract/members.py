@@ -44,6 +44,11 @@ class MemberRole(StrEnum):
     LAPSED = "lapsed"
     REVOKED = "revoked"
 
+    @property
+    def is_former(self) -> bool:
+        """True for a host that was a member, and that the network refuses."""
+        return self in (MemberRole.LAPSED, MemberRole.REVOKED)
+
 
 class MemberRecord(msgspec.Struct, frozen=True, rename="pascal"):
     """One host of the member list.
@@ -92,6 +97,13 @@ class MembersView(msgspec.Struct, frozen=True, rename="pascal"):
     key: str
     members: tuple[MemberRecord, ...]
     tokens: int = 0
+
+    @property
+    def by_name(self) -> dict[str, MemberRecord]:
+        """One record for each peer name. For a host that has joined again, it is the new one."""
+        order = list(MemberRole)
+        ranked = sorted(self.members, key=lambda each: order.index(each.role), reverse=True)
+        return {each.name: each for each in ranked}
 
     @property
     def counts(self) -> dict[MemberRole, int]:

@@ -187,3 +187,13 @@ def test_a_collision_ends_when_the_refused_router_is_admitted() -> None:
     assert recent.current(1.0) == [warning]
     recent.admitted(peer, "192.0.2.2")
     assert recent.current(1.0) == []
+
+
+@pytest.mark.parametrize(("by_peer", "command"), [(False, "weft status"), (True, "weft members")])
+def test_a_refused_key_has_a_remedy_and_says_when_it_ends(by_peer: bool, command: str) -> None:
+    recent = RecentWarnings()
+    recent.key_refused(events.KeyRefused("192.0.2.2:6783", "the key is revoked", by_peer), 0.0)
+    (warning,) = recent.current(599.0)
+    assert f"'{command}'" in warning.remedy
+    assert "ends 10 minutes after" in warning.remedy
+    assert recent.current(600.0) == []

@@ -43,9 +43,9 @@ async def block_udp(host: Host, *hooks: str) -> None:
 
 async def streams_of(host: Host) -> list[dict]:
     found = await host.connections()
-    return [
-        each for each in found if (each["State"], each.get("Overlay")) == ("established", "tcp")
-    ]
+    over_tcp = [each for each in found if each.get("Overlay") == "tcp"]
+    assert {each["NotFast"] for each in over_tcp} <= {"frames go over TCP"}, "whatever the cipher"
+    return [each for each in over_tcp if each["State"] == "established"]
 
 
 async def until_ping(one: Host, other: Host) -> float:

@@ -164,17 +164,20 @@ def _ipam(view: IpamView, node: NodeView) -> Iterator[NodeWarning]:
 def _unreachable_owners(known: IpamStatus, node: NodeView) -> Iterator[NodeWarning]:
     members, port = node.members, node.port
     lost = [each for each in known.shares if not (each.reachable or each.peer in node.clients)]
-    listed = () if members is None else members.members
+    listed = {} if members is None else members.by_name
     for share in lost[:_OWNERS_MAX]:
         # The ring is stored without nicknames. After a pod restarts, only the member list (on
         # Kubernetes, the Nodes) still has the nickname of an unreachable peer.
-        name = str(share.peer)
-        nick = share.nick or next((each.current_nick for each in listed if each.name == name), "")
+        member = listed.get(name := str(share.peer))
+        nick = share.nick or (member.current_nick if member else "")
+        state, first = "unreachable", check_host(port)
+        if member and member.role.is_former:
+            state, first = member.role, "check that no container still runs on that host"
         yield NodeWarning(
             WarningCode.OWNER_UNREACHABLE,
-            f"{format_peer(share.peer, nick)} is unreachable; its {share.ip_count} addresses "
+            f"{format_peer(share.peer, nick)} is {state}; its {share.ip_count} addresses "
             "cannot be allocated",
-            f"{check_host(port)}; {if_gone(removal(name, members))}",
+            f"{first}; {if_gone(removal(name, members))}",
             str(share.peer),
             about=(name,),
         )

@@ -119,8 +119,8 @@ class MeshWarnings:
                 self._limit_reached(host_of(addr), limit)
             case events.PasswordMismatch(addr=addr):
                 self._password_refused(host_of(addr))
-            case events.KeyRefused(addr=addr, reason=reason, revoked=revoked):
-                self._recent.key_refused(host_of(addr), reason, now, revoked)
+            case events.KeyRefused():
+                self._recent.key_refused(event, now)
             case _:
                 pass
 
@@ -219,10 +219,15 @@ class RecentWarnings:
         self._refused[address] = now
         return is_new
 
-    def key_refused(self, address: str, reason: str, now: float, revoked: str = "") -> None:
+    def key_refused(self, event: events.KeyRefused, now: float) -> None:
         """Record a connection that failed because of a host key. Only the last few are kept."""
-        text, about = f"no connection with {address}: {reason}", (revoked or address,)
-        warning = NodeWarning(WarningCode.KEY_REFUSED, text, "", address, about)
+        address = host_of(event.addr)
+        first = "stop the node on that host, or run 'weft status' there to see how it can join"
+        if event.by_peer:
+            first = "check with 'weft members' on both hosts that they list each other"
+        remedy = f"{first}; this warning ends {WARNING_S / 60:.0f} minutes after the last attempt"
+        text, about = f"no connection with {address}: {event.reason}", (event.revoked or address,)
+        warning = NodeWarning(WarningCode.KEY_REFUSED, text, remedy, address, about)
         others = [each for each in self._key_refusals.items() if each[0] != address]
         self._key_refusals = dict([*others, (address, (warning, now))][-_EACH_MAX:])
 

@@ -22,8 +22,11 @@ from weftnet.mesh.connection.close_reason import DialError
 SEE_LOG: Final = "see 'weft status' and the node's log"
 
 
-def gone(network: Network, label: str, addresses: Sequence[Address]) -> Cause:
-    """Explain a host that is not in the topology."""
+def gone(network: Network, label: str, addresses: Sequence[Address], name: str = "") -> Cause:
+    """Explain a host that is not in the topology. ``name`` is its peer name, if that is known."""
+    member = network.view.members and network.view.members.by_name.get(name)
+    if member and member.role.is_former:
+        return Cause(Code.PEER_GONE, f"{label} is {member.role}", "see 'weft members'")
     if any(str(each) in network.other_passwords for each in addresses):
         text = f"{label} and this node do not have the same password"
         return Cause(Code.PASSWORD_MISMATCH, text, SAME_PASSWORD)

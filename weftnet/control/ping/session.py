@@ -355,7 +355,7 @@ class Session:
         if cause := await self._check_relays(peer):
             return cause
         if peer not in network.routes:
-            return causes.gone(network, before.label(peer), before.addresses[peer])
+            return causes.gone(network, before.label(peer), before.addresses[peer], str(peer))
         if not network.answers(peer):
             return self._diagnose_by_heartbeats(peer)
         if (state := await self._ask(peer)) is None:
