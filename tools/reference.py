@@ -3,25 +3,23 @@
 The generated pages of docs/ are written to DIRECTORY. The chart's files are written to the
 directory ``deploy`` next to it.
 
-Commands and counters are read from the imported code. Metrics exist only while a running node is
-scraped, so their declarations are read from the source code instead.
+Commands, metrics and counters are read from the imported code.
 """
 
 from __future__ import annotations
 
-import ast
 import collections
-import importlib
 import json
 import re
 import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import chart
 from manual import documented_commands, leaves
 
+from weftnet.api.views.metrics import OF_CONTROL, OF_ROUTER
 from weftnet.cli.help import (
     by_panel,
     default_of,
@@ -47,7 +45,6 @@ _PART: Final = re.compile(
     r"(?m)^(?P<begin>(?P<indent> *).*Begin (?P<part>\w+), generated.*\n)"
     r"(?:.*\n)*?(?=.*End of generated)"
 )
-_METRIC_NAME: Final = re.compile(r"""f?['"](weft|weave)_""")
 
 _Row = tuple[str, str]
 
@@ -221,16 +218,10 @@ def _filled(name: str, parts: dict[str, list[str]]) -> str:
 # ---- metrics -------------------------------------------------------------------------------------
 
 
-class _Metric(NamedTuple):
-    name: str
-    kind: str
-    labels: tuple[str, ...]
-    meaning: str
-
-
 def metrics() -> Iterator[str]:
     """Yield the paragraphs of the page of metrics."""
-    found = sorted(set(_declared_metrics()))
+    table = sorted((OF_CONTROL | OF_ROUTER).items(), key=lambda row: row[0].name)
+    found = [row for row in table if not row[0].field.startswith("counters.")]  # see _counters
     yield "# Metrics"
     yield (
         "A node serves these at `/metrics`; [Monitoring](../operate/monitoring.md#metrics) shows "
@@ -243,9 +234,9 @@ def metrics() -> Iterator[str]:
         yield _table(
             ("Name", "Type", "Labels", "Meaning"),
             (
-                (_code(name), kind, ", ".join(map(_code, labels)), _prose(meaning))
-                for name, kind, labels, meaning in found
-                if name.startswith(prefix)
+                (_code(one.name), one.kind, ", ".join(map(_code, one.labels.split())), _prose(text))
+                for one, text in found
+                if one.name.startswith(prefix)
             ),
         )
     yield (
@@ -254,62 +245,6 @@ def metrics() -> Iterator[str]:
         'and type that occurs. `weave_ips` has only `state="local-used"`.'
     )
     yield from _counters()
-
-
-def _declared_metrics() -> Iterator[_Metric]:
-    for path in (_ROOT / "weftnet" / "api").rglob("*.py"):
-        source = path.read_text(encoding="utf-8")
-        if "MetricFamily" in source:
-            module = ".".join(path.relative_to(_ROOT).with_suffix("").parts)
-            tree = ast.parse(source)
-            yield from _metrics_in(tree, tree, vars(importlib.import_module(module)))
-
-
-def _metrics_in(node: ast.AST, module: ast.Module, names: dict[str, Any]) -> Iterator[_Metric]:
-    """Find calls that begin with a metric's name and help text; unroll loops over literals."""
-    match node:
-        case ast.For(iter=ast.Tuple() | ast.List() as rows, target=ast.Tuple(elts=targets)) if (
-            "MetricFamily" in ast.unparse(node)
-        ):
-            for row in rows.elts:
-                values = getattr(row, "elts", ())
-                bound = {
-                    ast.unparse(target): value.value
-                    for target, value in zip(targets, values, strict=True)
-                    if isinstance(value, ast.Constant)
-                }
-                for statement in node.body:
-                    yield from _metrics_in(statement, module, names | bound)
-        case ast.For(iter=ast.Name(id="Counter")):
-            return  # these have their own section
-        case ast.Call(args=[name, meaning, *_]) if _METRIC_NAME.match(ast.unparse(name)):
-            family = _constructor(node, module)
-            kind = ast.unparse(family.func).removesuffix("MetricFamily").lower()
-            labels = [_value(each.value, names) for each in family.keywords if each.arg == "labels"]
-            yield _Metric(
-                _value(name, names) + ("_total" if kind == "counter" else ""),
-                kind,
-                tuple(*labels),
-                _value(meaning, names),
-            )
-        case _:
-            for child in ast.iter_child_nodes(node):
-                yield from _metrics_in(child, module, names)
-
-
-def _constructor(call: ast.Call, module: ast.Module) -> ast.Call:
-    """Return the call of a metric family's class: ``call``, or the one in the helper it calls."""
-    callee = ast.unparse(call.func)
-    helpers = [each for each in module.body if getattr(each, "name", "") == callee]
-    return next(
-        each
-        for each in ast.walk(helpers[0] if helpers else call)
-        if isinstance(each, ast.Call) and ast.unparse(each.func).endswith("MetricFamily")
-    )
-
-
-def _value(expression: ast.expr, names: dict[str, Any]) -> Any:
-    return eval(ast.unparse(expression), dict(names))
 
 
 # ---- counters ------------------------------------------------------------------------------------

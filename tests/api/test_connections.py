@@ -8,6 +8,7 @@ from tests.api.views import THEM, forwarder, member, node, pair
 from weftnet.api.views import connections, metrics, status
 from weftnet.api.views.overview import overview
 from weftnet.api.views.printable import json_text
+from weftnet.api.views.report import build
 from weftnet.api.views.warnings import warnings
 from weftnet.base.names import PeerName
 from weftnet.contract.ipc import UnicastRoute
@@ -31,8 +32,8 @@ def network(*, is_thin=False, has_paths=True):
 
 def test_status_has_a_line_for_each_peer():
     first_frame = "a direct path opens with the first frame"
-    connection, *others = status.connections(network()).splitlines()
-    assert connection == status.connections(node()).rstrip("\n")
+    connection, *others = status.connections(build(network())).splitlines()
+    assert connection == status.connections(build(node())).rstrip("\n")
     assert [" ".join(each.split()) for each in others] == [
         f"<> 203.0.113.3:6783 direct sleeve {DIRECT}(host3) nat=true mtu=1438",
         f".. - relayed {RELAYED}(host4) via={THEM}(host2) reason=\"a 'NAT'\\x1b\"",
@@ -40,8 +41,8 @@ def test_status_has_a_line_for_each_peer():
         f'.. - unreachable {LOST}(host6) reason="no chain of established connections leads there"',
     ]
     counts = "Paths: 1 connection, 1 direct, 1 relayed, 1 idle, 1 unreachable (thin mesh)\n"
-    assert counts in status.summary(network(is_thin=True))
-    assert "Paths" not in status.summary(node())
+    assert counts in status.summary(build(network(is_thin=True)))
+    assert "Paths" not in status.summary(build(node()))
 
 
 def test_a_node_without_paths_says_so():
@@ -51,7 +52,9 @@ def test_a_node_without_paths_says_so():
 
 
 def test_metrics_of_a_thin_mesh_only_count_idle_peers():
-    full, thin = (metrics.exposition(network(is_thin=each)).decode() for each in (False, True))
+    full, thin = (
+        metrics.exposition(build(network(is_thin=each))).decode() for each in (False, True)
+    )
     assert f'weft_peer_tx_bytes_total{{nickname="host3",peer="{DIRECT}"}} 8000' in thin
     assert f'route="relayed",via="{THEM}"}} 1' in thin
     assert 'weft_routes{route="idle"} 1' in thin
@@ -67,10 +70,10 @@ def test_the_web_ui_names_the_relay():
 
 def test_loss_is_shown_everywhere():
     view = node(forwarders=(forwarder(loss=0.6, lossy=True, degraded="lossy"),))
-    assert status.connections(view).endswith(' mtu=1438 loss=60% degraded="lossy"\n')
+    assert status.connections(build(view)).endswith(' mtu=1438 loss=60% degraded="lossy"\n')
     assert '"Loss":0.6' in json_text(connections.own_connections(view))
     sample = f'weft_peer_loss_ratio{{nickname="host2",peer="{THEM}"}} 0.6\n'
-    assert sample in metrics.exposition(view).decode()
+    assert sample in metrics.exposition(build(view)).decode()
     assert ("Packet loss", "60 %") in overview(view, None, {}).hosts[1].path
     (warning,) = warnings(view)
     assert (warning.code, warning.text.endswith("(host2) (60%)")) == ("link-lossy", True)
@@ -85,10 +88,13 @@ def test_a_detour_around_a_lossy_link_has_that_reason():
 
 def test_a_stray_loss_changes_no_line_that_scripts_read():
     view = node(forwarders=(forwarder(loss=0.02),))
-    assert (status.connections(view), warnings(view)) == (status.connections(node()), [])
-    assert b"weft_peer_loss_ratio{" not in metrics.exposition(node()), "unknown is not zero"
+    assert (status.connections(build(view)), warnings(view)) == (
+        status.connections(build(node())),
+        [],
+    )
+    assert b"weft_peer_loss_ratio{" not in metrics.exposition(build(node())), "unknown is not zero"
 
 
 def test_status_says_what_is_still_flooded():
-    assert "Floods" not in status.summary(node())
-    assert "Floods: limited, except multicast\n" in status.summary(node(limits_floods=True))
+    assert "Floods" not in status.summary(build(node()))
+    assert "Floods: limited, except multicast\n" in status.summary(build(node(limits_floods=True)))

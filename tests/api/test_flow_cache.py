@@ -6,18 +6,18 @@ import io
 from contextlib import redirect_stdout
 from typing import Any
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
-from tests.api.views import forwarder, node
+from tests.api.views import decoded, forwarder, node
 from weftnet.api.node_view import NodeView
 from weftnet.api.views import report, status
 from weftnet.api.views.metrics import exposition
 from weftnet.api.views.overview import overview
-from weftnet.api.views.printable import json_bytes
+from weftnet.api.views.report import build
 from weftnet.cli.render import print_report
 from weftnet.contract.ipc import FlowCacheReport
+from weftnet.contract.report import from_json
 from weftnet.doctor.reported import _flow_cache as examine
 
 REFUSED = {f"veth{number}": f"veth{number} has the qdisc tbf" for number in range(5)}
@@ -28,13 +28,9 @@ def caching(not_cached: str = "", **fields: Any) -> NodeView:
     return replace(view, report=replace(view.report, flow_cache=FlowCacheReport(**fields)))
 
 
-def decoded(view: NodeView) -> Any:
-    return msgspec.json.decode(json_bytes(report.build(view)))
-
-
 def tables(view: NodeView) -> str:
     with redirect_stdout(io.StringIO()) as out:
-        print_report(decoded(view))
+        print_report(from_json(decoded(view)))
     return out.getvalue()
 
 
@@ -54,7 +50,7 @@ def tables(view: NodeView) -> str:
 )
 def test_status_web_ui_and_doctor_agree(fields: dict[str, Any], text: str) -> None:
     view = caching(**fields)
-    assert f"\n      FlowCache: {text}\n" in status.summary(view)
+    assert f"\n      FlowCache: {text}\n" in status.summary(build(view))
     assert ("Flow cache", text) in overview(view, None, {}).hosts[0].path
     assert [each.detail for each in examine(decoded(view))] == [text]
     assert f"flow cache {text.partition(';')[0]}\n" in tables(view)
@@ -63,14 +59,14 @@ def test_status_web_ui_and_doctor_agree(fields: dict[str, Any], text: str) -> No
 def test_the_report_names_every_port() -> None:
     view = caching(refused_ports=REFUSED)
     assert tables(view).count("has the qdisc tbf") == len(REFUSED)
-    ports = report.summary(view)["Router"]["FlowCache"]["RefusedPorts"]
+    ports = report.summary(build(view))["Router"]["FlowCache"]["RefusedPorts"]
     assert {each["Interface"]: each["Reason"] for each in ports} == REFUSED
 
 
 def test_names_of_other_programs_are_escaped() -> None:
     view = caching('"a\x1b', reason="chain \x1b[2J")
-    assert "\x1b" not in status.summary(view) + tables(view)
-    assert status.connections(view).endswith(' not-cached="\'a\\x1b"\n')
+    assert "\x1b" not in status.summary(build(view)) + tables(view)
+    assert status.connections(build(view)).endswith(' not-cached="\'a\\x1b"\n')
 
 
 @pytest.mark.parametrize(
@@ -79,7 +75,7 @@ def test_names_of_other_programs_are_escaped() -> None:
 )
 def test_each_neighbour(reason: str, attribute: str, shown: str) -> None:
     view = caching(reason)
-    assert status.connections(view).endswith(f" mtu=1438 {attribute}\n")
+    assert status.connections(build(view)).endswith(f" mtu=1438 {attribute}\n")
     assert ("Flow cache", shown) in overview(view, None, {}).hosts[1].path
     whole = decoded(view)
     for record in (*whole["Forwarders"], *whole["Router"]["Connections"]):
@@ -88,7 +84,9 @@ def test_each_neighbour(reason: str, attribute: str, shown: str) -> None:
 
 
 def test_metrics() -> None:
-    lines = exposition(caching(flows=2, packets=70, refused_ports=REFUSED)).decode().splitlines()
+    lines = (
+        exposition(build(caching(flows=2, packets=70, refused_ports=REFUSED))).decode().splitlines()
+    )
     samples = (line.split() for line in lines if "flow_cache" in line and line[0] != "#")
     assert {name.partition("{")[0]: float(value) for name, value in samples} == {
         "weft_flow_cache_enabled": 1,

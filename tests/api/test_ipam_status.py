@@ -12,9 +12,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from tests.api.views import FRESH, RANGE, SEEDED, THEM, US, node, sample, seen
+from tests.api.views import FRESH, RANGE, SEEDED, THEM, US, decoded, node, sample, seen
 from weftnet.api.views import metrics, report, status
 from weftnet.api.views.printable import json_text
+from weftnet.api.views.report import build
 from weftnet.base.names import PeerName
 from weftnet.cli.render import print_report
 from weftnet.ipam.address import Cidr
@@ -23,15 +24,15 @@ from weftnet.ipam.status import AllocatorState, IpamStatus, PaxosStatus, PeerSha
 
 def test_status_as_in_the_vectors() -> None:
     theirs = sample("/status")["body"]
-    ours = status.summary(seen(SEEDED))
+    ours = status.summary(build(seen(SEEDED)))
     part = theirs[theirs.index("        Service: ipam") : theirs.index("        Service: dns")]
     assert ours.endswith("\n\n" + part.rstrip("\n") + "\n")
-    assert status.ipam(seen(SEEDED)) == sample("/status/ipam")["body"]
+    assert status.ipam(build(seen(SEEDED))) == sample("/status/ipam")["body"]
 
 
 def test_report_as_in_the_vectors() -> None:
     theirs = json.loads(sample("/report", accept="application/json")["body"])
-    ours = json.loads(json_text(report.build(seen(SEEDED))))
+    ours = json.loads(json_text(build(seen(SEEDED))))
     assert json.dumps(ours["IPAM"]) == json.dumps(theirs["IPAM"])
     assert [key for key in ours if key in theirs] == [key for key in theirs if key in ours]
 
@@ -43,7 +44,7 @@ def test_metrics_have_the_names_of_the_original() -> None:
         for line in theirs.splitlines()
         if line.startswith(("# HELP weave_ip", "# HELP weave_max"))
     }
-    ours = metrics.exposition(seen(SEEDED, counters={"odd message": 2})).decode()
+    ours = metrics.exposition(build(seen(SEEDED, counters={"odd message": 2}))).decode()
     for line in names.values():
         assert line in ours.splitlines()
     assert 'weave_ips{state="local-used"} 1\n' in ours
@@ -54,12 +55,12 @@ def test_metrics_have_the_names_of_the_original() -> None:
 
 def test_without_allocation_nothing_is_said() -> None:
     view = node()
-    assert status.ipam(view) is None
-    assert report.ipam_shares(view) is None
-    assert "IPAM" not in report.build(view)
-    assert "IPAM" not in report.summary(view)
-    assert "ipam" not in status.summary(view)
-    assert "weave_ip" not in metrics.exposition(view).decode()
+    assert status.ipam(build(view)) is None
+    assert report.ipam_shares(build(view)) is None
+    assert "IPAM" not in decoded(view)
+    assert "IPAM" not in report.summary(build(view))
+    assert "ipam" not in status.summary(build(view))
+    assert "weave_ip" not in metrics.exposition(build(view)).decode()
 
 
 def test_peers_that_are_gone() -> None:
@@ -68,28 +69,28 @@ def test_peers_that_are_gone() -> None:
         PeerShare(THEM, "\x1b[31m", 3000, False, False),
     )
     view = seen(replace(SEEDED, shares=shares))
-    assert status.ipam(view) == (
+    assert status.ipam(build(view)) == (
         "ce:01:00:00:00:01(host1)                 62536 IPs (95.4% of total) (1 active)\n"
         "ce:02:00:00:00:02(\\x1b[31m)               3000 IPs (04.6% of total) - unreachable!\n"
     )
-    text = metrics.exposition(view).decode()
+    text = metrics.exposition(build(view)).decode()
     assert "weave_ipam_unreachable_count 1\n" in text
     assert "weave_ipam_unreachable_percentage 4.57763671875\n" in text
 
 
 def test_every_node_has_a_line_and_lost_owners_have_a_remedy() -> None:
     alone = (PeerShare(US, "host1", 65536, True, True),)
-    page = status.ipam(seen(replace(SEEDED, shares=alone)))
+    page = status.ipam(build(seen(replace(SEEDED, shares=alone))))
     assert page is not None
     assert "(host2)                     0 IPs (00.0% of total) \n" in page
     lost = tuple(PeerShare(PeerName(bytes(5) + bytes([n])), "", 9, False, False) for n in range(5))
-    found = report.build(seen(replace(SEEDED, shares=(*alone, *lost))))["Warnings"]
+    found = decoded(seen(replace(SEEDED, shares=(*alone, *lost))))["Warnings"]
     assert all(f"run 'weft rmpeer {lost[n].peer}'" in found[n] for n in range(3))
     assert found[3] == "2 more owners of addresses are unreachable; see 'weft status ipam'"
 
 
 def test_a_ring_that_is_not_initialised_yet() -> None:
-    assert status.ipam(seen(FRESH)) == "10.32.0.0/16 is not initialised yet: idle\n"
+    assert status.ipam(build(seen(FRESH))) == "10.32.0.0/16 is not initialised yet: idle\n"
 
 
 def test_who_has_voted_and_who_has_not() -> None:
@@ -101,17 +102,17 @@ def test_who_has_voted_and_who_has_not() -> None:
         "         Status: awaiting consensus (quorum: 2, known: 1)\n"
         "          Votes: by ce:01:00:00:00:01(\\x1b[31m); 1 more peer expected, not connected\n"
         "          Range: 10.32.0.0/16\n"
-    ) in status.summary(view)
-    assert report.summary(view)["IPAM"]["Votes"] == votes
-    assert "Votes" not in status.summary(seen(FRESH))
-    assert report.summary(seen(SEEDED))["IPAM"]["Votes"] is None
+    ) in status.summary(build(view))
+    assert report.summary(build(view))["IPAM"]["Votes"] == votes
+    assert "Votes" not in status.summary(build(seen(FRESH)))
+    assert report.summary(build(seen(SEEDED)))["IPAM"]["Votes"] is None
 
 
 def test_what_an_operator_should_read() -> None:
     line = "10.32.0.5 is c1's"
     view = seen(replace(SEEDED, conflicts=(line,)))
-    assert f"        Warning: {line} [" in status.summary(view)
-    assert line in report.build(view)["Warnings"]
+    assert f"        Warning: {line} [" in status.summary(build(view))
+    assert line in decoded(view)["Warnings"]
 
 
 @pytest.mark.parametrize(
@@ -136,7 +137,7 @@ def test_what_is_pending() -> None:
         pending_allocates=(("c1", RANGE),),
         pending_claims=(("c2", Cidr.parse("10.32.0.9/16")),),
     )
-    found = report.build(seen(known))["IPAM"]
+    found = decoded(seen(known))["IPAM"]
     assert found["PendingAllocates"] == ["c1 10.32.0.0/16"]
     assert found["PendingClaims"] == [
         {"Ident": "c2", "CIDR": {"Addr": "10.32.0.9", "PrefixLen": 16}}
@@ -145,7 +146,7 @@ def test_what_is_pending() -> None:
 
 def test_an_election_shows_once_it_is_wanted() -> None:
     def shown(state: AllocatorState) -> Any:
-        return json.loads(json_text(report.build(seen(replace(FRESH, state=state)))))["IPAM"]
+        return json.loads(json_text(build(seen(replace(FRESH, state=state)))))["IPAM"]
 
     assert shown(AllocatorState.IDLE)["Paxos"] is None
     assert shown(AllocatorState.ELECTING)["Paxos"] == {
@@ -159,7 +160,7 @@ def test_the_report_for_people() -> None:
     text = StringIO()
     entries = (*SEEDED.entries, replace(SEEDED.entries[1], is_known=False, nick="\x1b[0m"))
     with redirect_stdout(text):
-        print_report(report.build(seen(replace(SEEDED, entries=entries))))
+        print_report(build(seen(replace(SEEDED, entries=entries))))
     lines = [" ".join(line.split()) for line in text.getvalue().splitlines()]
     at = lines.index("Addresses of 10.32.0.0/16, 1 in use here")
     assert lines[at + 2 : at + 5] == [
@@ -173,7 +174,7 @@ def test_the_report_for_people() -> None:
 def test_any_text_of_others(nick: str, name: bytes, ident: str) -> None:
     shares = (PeerShare(PeerName(name), nick, 1, False, False),)
     view = seen(replace(SEEDED, shares=shares, pending_allocates=((ident, RANGE),)))
-    page = status.ipam(view)
+    page = status.ipam(build(view))
     assert page is not None
     assert page.count("\n") == 1 + len(view.membership.peers)
     assert all(line.isprintable() for line in page.splitlines())

@@ -11,6 +11,7 @@ from tests.api.views import THEM, forwarder, live, member, node, sample, target
 from weftnet.api.app import METRICS_TYPE
 from weftnet.api.node_view import NodeView
 from weftnet.api.views.metrics import exposition
+from weftnet.api.views.report import build
 from weftnet.containers.attachments import AttachmentsView, Durations
 from weftnet.contract.counters import DROP_REASONS, Counter
 from weftnet.contract.warnings import NodeWarning, WarningCode
@@ -22,7 +23,7 @@ def _scrape(view: NodeView) -> dict[tuple[str, tuple[tuple[str, str], ...]], flo
     """(name, sorted labels) → value."""
     return {
         (each.name, tuple(sorted(each.labels.items()))): each.value
-        for family in text_string_to_metric_families(exposition(view).decode())
+        for family in text_string_to_metric_families(exposition(build(view)).decode())
         for each in family.samples
     }
 
@@ -40,7 +41,7 @@ def test_connections_of_the_vectors() -> None:
             terminations=1,
         )
     )
-    ours = exposition(view).decode().splitlines()
+    ours = exposition(build(view)).decode().splitlines()
     for name in ("weave_connection_terminations_total", "weave_connections"):
         expected = sorted(line for line in theirs if line.startswith((name + " ", name + "{")))
         assert expected

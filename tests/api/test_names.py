@@ -20,7 +20,7 @@ import dns.query
 import httpx
 import msgspec
 
-from tests.api.views import US, node, sample, samples
+from tests.api.views import US, decoded, node, sample, samples
 from tests.containers.runtimes.fake_docker import docker_at
 from tests.host.netns_host import in_netns
 from tests.waiting import until
@@ -28,6 +28,7 @@ from weftnet.api import names as pages
 from weftnet.api.app import Services, build_app
 from weftnet.api.views import metrics, report, status
 from weftnet.api.views.printable import json_text
+from weftnet.api.views.report import build
 from weftnet.base.address_plan import IPV4_ONLY
 from weftnet.containers.liveness.service import ContainerLiveness
 from weftnet.contract.networks import NetworkEndpoint
@@ -91,7 +92,7 @@ class Api:
 
     def rows(self) -> list[str]:
         """Return the page with all names, without the peer."""
-        text = pages.status(node(names=self.names.view())) or ""
+        text = status.dns(build(node(names=self.names.view()))) or ""
         return [" ".join(line.split()[:-1]) for line in text.splitlines()]
 
 
@@ -173,17 +174,17 @@ async def test_status_texts_match_the_vectors() -> None:
     async with served() as api:
         view = node(names=api.names.view())
         theirs = sample("/status")["body"]
-        ours = status.summary(view)
+        ours = status.summary(build(view))
         assert theirs[theirs.index("        Service: dns") :] in ours
         assert ours.endswith("        Address: 127.0.0.1:53\n")
         wanted = json.loads(sample("/report", accept="application/json")["body"])["DNS"]
-        assert json.loads(json_text(report.build(view)))["DNS"] == wanted
+        assert json.loads(json_text(build(view)))["DNS"] == wanted
         await api.names.local.add("weave:extern", "web", 0x0A200001)
         view = node(names=api.names.view())
-        (found,) = report.build(view)["DNS"]["Entries"]
+        (found,) = decoded(view)["DNS"]["Entries"]
         assert found["Origin"] == str(US)
-        assert b"weave_dns_entries 1\n" in metrics.exposition(view)
-        assert report.summary(view)["DNS"]["Entries"] == 1
+        assert b"weave_dns_entries 1\n" in metrics.exposition(build(view))
+        assert report.summary(build(view))["DNS"]["Entries"] == 1
 
 
 @in_netns
@@ -281,7 +282,7 @@ async def test_a_node_without_an_address_says_what_to_do() -> None:
         for path in ("/dns-address", "/dns-address-port", "/dns-args"):
             answer = await api.client.get(path)
             assert (answer.status_code, answer.text) == (503, remedy)
-        assert f"Address: {remedy}" in status.summary(node(names=api.names.view()))
+        assert f"Address: {remedy}" in status.summary(build(node(names=api.names.view())))
 
 
 @in_netns
@@ -301,13 +302,15 @@ async def test_a_port_in_use_is_a_warning_until_it_is_free() -> None:
             for path in ("/dns-address", "/dns-address-port", "/dns-args"):
                 answer = await second.client.get(path)
                 assert (answer.status_code, answer.text) == (503, f"none; {warning}\n")
-            assert f"Address: none; {warning}\n" in status.summary(node(names=second.names.view()))
+            assert f"Address: none; {warning}\n" in status.summary(
+                build(node(names=second.names.view()))
+            )
 
 
 def test_a_node_without_dns_has_no_dns_endpoints() -> None:
-    assert pages.status(node()) is None
-    assert pages.records(node()) is None
-    assert "DNS" not in report.build(node())
+    assert status.dns(build(node())) is None
+    assert status.dns_entries(build(node())) is None
+    assert "DNS" not in decoded(node())
     assert pages.routes(None) == []
     assert msgspec.structs.replace(node(), names=None) == node()
 

@@ -14,8 +14,9 @@ from msgspec.structs import replace
 
 from tests.api.views import THEM, VECTORS, every_kind_of_peer, node
 from weftnet.api.node_view import NodeView
-from weftnet.api.views import connections, metrics, report, status
+from weftnet.api.views import connections, metrics, status
 from weftnet.api.views.printable import json_text
+from weftnet.api.views.report import build
 from weftnet.api.views.template import RenderError, Template
 from weftnet.contract.ipc import PathMtuChanged
 
@@ -70,18 +71,18 @@ TEMPLATES = (
 
 def _rendered(template: str, view: NodeView) -> list[str]:
     try:
-        return Template(template).render(report.for_template(view)).splitlines()
+        return Template(template).render(build(view)).splitlines()
     except RenderError as err:
         return [f"error: {err}"]
 
 
 def outputs(view: NodeView) -> dict[str, Any]:
-    whole = json.loads(json_text(report.build(view)))
-    samples = metrics.exposition(view).decode().splitlines()
+    whole = json.loads(json_text(build(view)))
+    samples = metrics.exposition(build(view)).decode().splitlines()
     found = {
-        "connections": status.connections(view).split("\n"),
-        "paths": status.paths(view).split("\n"),
-        "peers": status.peers(view).split("\n"),
+        "connections": status.connections(build(view)).split("\n"),
+        "paths": status.paths(build(view)).split("\n"),
+        "peers": status.peers(build(view)).split("\n"),
         "connections --json": connections.own_connections(view),
         "paths --json": connections.peer_paths(view),
         "peers --json": view.membership.peers,

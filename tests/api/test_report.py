@@ -6,11 +6,11 @@ import json
 
 from msgspec.structs import replace
 
-from tests.api.views import THEM, forwarder, live, member, node, pair
+from tests.api.views import THEM, decoded, forwarder, live, member, node, pair
 from weftnet.api.node_view import NodeView
-from weftnet.api.views import report as report_page
 from weftnet.api.views import status
 from weftnet.api.views.printable import json_text
+from weftnet.api.views.report import build
 from weftnet.base.names import PeerName
 from weftnet.contract.ipc import PathMtuChanged, UnicastRoute
 from weftnet.contract.status import LinkRecord, PeerRecord
@@ -36,7 +36,7 @@ def _view(*, up: bool = True) -> NodeView:
 
 
 def test_summary() -> None:
-    assert status.summary(_view()) == (
+    assert status.summary(build(_view())) == (
         "        Version: 1.2.3 (version check update disabled)\n"
         "\n"
         "        Service: router\n"
@@ -55,16 +55,16 @@ def test_summary() -> None:
 
 
 def test_summary_without_a_router() -> None:
-    text = status.summary(_view(up=False))
+    text = status.summary(build(_view(up=False)))
     assert "         Router: not running\n" in text
     assert "    Connections: 1 (1 pending)\n" in text
 
 
 def test_connections() -> None:
-    assert status.connections(_view(up=False)).startswith(
+    assert status.connections(build(_view(up=False))).startswith(
         "-> 10.95.0.2:6783        pending     sleeve ce:02:00:00:00:02(host2) \n"
     )
-    assert status.connections(_view()).startswith(
+    assert status.connections(build(_view())).startswith(
         "-> 10.95.0.2:6783        established sleeve ce:02:00:00:00:02(host2) mtu=1410\n"
     )
 
@@ -73,11 +73,11 @@ def test_measured_mtu_without_a_report() -> None:
     neighbour = bytes.fromhex("ce0200000002")
     path_mtus = {neighbour: PathMtuChanged(neighbour, 1300, 1400)}
     measured = replace(_view(up=False), path_mtus=path_mtus)
-    assert status.connections(measured).splitlines()[0].endswith(" mtu=1300")
+    assert status.connections(build(measured)).splitlines()[0].endswith(" mtu=1300")
 
 
 def test_peers_and_targets() -> None:
-    assert status.peers(_view()) == (
+    assert status.peers(build(_view())) == (
         "ce:01:00:00:00:01(host1)\n"
         "   -> 10.95.0.2:6783        ce:02:00:00:00:02(host2)              established\n"
         "ce:02:00:00:00:02(host2)\n"
@@ -86,11 +86,11 @@ def test_peers_and_targets() -> None:
         "ce:03:00:00:00:03(host3)\n"
         "   <- 10.95.0.2:41000       ce:02:00:00:00:02(host2)              established\n"
     )
-    assert status.targets(_view()) == "10.95.0.2\n"
+    assert status.targets(build(_view())) == "10.95.0.2\n"
 
 
 def test_report() -> None:
-    body = json.loads(json_text(report_page.build(_view())))
+    body = json.loads(json_text(build(_view())))
     router = body["Router"]
     assert body["Ready"] is True
     assert (router["Name"], router["NickName"]) == ("ce:01:00:00:00:01", "host1")
@@ -127,7 +127,7 @@ def test_report() -> None:
 
 
 def test_report_without_a_router() -> None:
-    body = report_page.build(_view(up=False))
+    body = decoded(_view(up=False))
     assert body["Ready"] is False
     assert body["Counters"] == {}
     assert body["Router"]["Interface"] is None

@@ -9,11 +9,12 @@ import msgspec
 import pytest
 
 from tests.api.networks import ENDPOINTS, NETWORKS
-from tests.api.views import THEM, US, forwarder, live, member, node, pair, sample, target
+from tests.api.views import THEM, US, decoded, forwarder, live, member, node, pair, sample, target
 from weftnet.api.node_view import KnownNetworks
 from weftnet.api.views import report, status
 from weftnet.api.views.connections import own_connections
 from weftnet.api.views.printable import json_bytes, json_text, printable
+from weftnet.api.views.report import build
 from weftnet.api.views.template import Template
 from weftnet.base.names import PeerName
 from weftnet.containers.attachments import AttachmentsView, Durations
@@ -32,13 +33,13 @@ def test_status_texts_match_the_vectors() -> None:
         ("/status/peers", status.peers),
         ("/status/targets", status.targets),
     ):
-        assert page(view) == sample(path)["body"]
+        assert page(build(view)) == sample(path)["body"]
 
 
 def test_summary_of_the_vectors() -> None:
     """Word for word up to the end of the router's section; ours comes behind it."""
     theirs = sample("/status")["body"].split("\n\n        Service: ipam")[0] + "\n"
-    ours = status.summary(node())
+    ours = status.summary(build(node()))
     assert ours.startswith(theirs)
     assert ours.removeprefix(theirs) == (
         "         Router: ready (pid 20, weave by vethwe-bridge)\n"
@@ -67,7 +68,7 @@ def test_summary_in_full() -> None:
         ),
         up=False,
     )
-    assert status.summary(view) == (
+    assert status.summary(build(view)) == (
         "        Version: 2.8.1 (version check update disabled)\n"
         "\n"
         "        Service: router\n"
@@ -92,11 +93,11 @@ def test_peers_in_both_states() -> None:
         LinkRecord(str(US), "h1", "c:1", False, False),
     )
     summary = status.summary(
-        node(member(peers=(PeerRecord(str(STRANGER), "x", connections=links),)))
+        build(node(member(peers=(PeerRecord(str(STRANGER), "x", connections=links),))))
     )
     assert "          Peers: 1 (with 1 established, 1 pending connections)\n" in summary
     alone = status.summary(
-        node(member(peers=(PeerRecord(str(US), "h1"),), connections=(), targets=()))
+        build(node(member(peers=(PeerRecord(str(US), "h1"),), connections=(), targets=())))
     )
     assert "          Peers: 1\n" in alone
     assert "    Connections: 0\n" in alone
@@ -161,7 +162,7 @@ _HEAD = "-> 10.95.0.2:6783        established "
 )
 def test_connection_lines(connection: ConnectionRecord, changes: dict[str, Any], line: str) -> None:
     view = node(member(connections=(connection,)), forwarders=(forwarder(**changes),))
-    assert status.connections(view) == f"{line}\n"
+    assert status.connections(build(view)) == f"{line}\n"
     (record,) = json.loads(json_text(own_connections(view)))
     assert list(record)[:5] == ["Address", "Outbound", "State", "Info", "Attrs"]
     assert record["State"] == connection.state
@@ -171,17 +172,17 @@ def test_connection_lines(connection: ConnectionRecord, changes: dict[str, Any],
 
 def test_what_the_mtu_is_taken_from() -> None:
     view = node(up=False)
-    assert status.connections(view).endswith("(host2) \n"), "nothing is known"
+    assert status.connections(build(view)).endswith("(host2) \n"), "nothing is known"
     measured = PathMtuChanged(THEM.octets, 1300, 1400)
     view = node(up=False, path_mtus={THEM.octets: measured})
-    assert status.connections(view).endswith(" mtu=1300\n"), "what was measured"
-    assert status.connections(node()).endswith(" mtu=1438\n"), "what the router says"
+    assert status.connections(build(view)).endswith(" mtu=1300\n"), "what was measured"
+    assert status.connections(build(node())).endswith(" mtu=1438\n"), "what the router says"
 
 
 def test_report_of_the_vectors() -> None:
     """Every key of the original's, in its order; every value that is not of its own machine."""
     theirs = json.loads(sample("/report", accept="application/json")["body"])
-    ours = json.loads(json_text(report.build(node())))
+    ours = json.loads(json_text(build(node())))
     assert [key for key in ours if key in theirs] == ["Ready", "Version", "VersionCheck", "Router"]
     for key in ("Ready", "Version", "VersionCheck"):
         assert ours[key] == theirs[key]
@@ -201,15 +202,15 @@ def test_lists_without_elements_are_null_in_the_report() -> None:
     """As in the vectors: ``sessions.json``, hosts that nobody gave a target."""
     alone = PeerRecord(str(US), "host1")
     view = node(member(targets=(), connections=(), peers=(alone,)))
-    router = json.loads(json_text(report.build(view)))["Router"]
+    router = json.loads(json_text(build(view)))["Router"]
     assert (router["Targets"], router["Connections"]) == (None, None)
     assert router["Peers"][0]["Connections"] is None
     assert router["TrustedSubnets"] == []
-    assert report.targets(view) == []
+    assert list(build(view).router.targets) == []
     assert json.loads(json_text(own_connections(view))) == []
     template = "{{.Router.Targets}} {{len .Router.Targets}} {{json .Router.Targets}}"
     more = "{{range .Router.Connections}}x{{else}} none{{end}}{{if .Router.Targets}}x{{end}}"
-    assert Template(template + more).render(report.build(view)) == "[] 0 null none"
+    assert Template(template + more).render(build(view)) == "[] 0 null none"
 
 
 def test_records_say_what_the_text_says() -> None:
@@ -227,7 +228,7 @@ def test_records_say_what_the_text_says() -> None:
     assert (secure["PathMTU"], secure["Degraded"], secure["Encrypted"]) == (1500, "x", True)
     assert (failed["Error"], failed["RetryAt"]) == ("refused", "2023-11-14T22:14:02Z")
     assert failed.keys() == secure.keys()
-    summary = json.loads(json_text(report.summary(view)))
+    summary = json.loads(json_text(report.summary(build(view))))
     assert summary["Router"]["Connections"] == {"established": 1, "failed": 1}
     assert summary["Router"]["PeerConnections"] == {"established": 2}
     assert summary["Warnings"] == ["beware"]
@@ -237,14 +238,14 @@ def test_peers_that_the_host_warns_of_have_their_nicknames() -> None:
     text = "ce:02:00:00:00:02 joins the same LAN, as ce:09:00:00:00:09 does"
     host = HostView((), {}, (NodeWarning(WarningCode.LAN_LOOP, text),))
     said = "ce:02:00:00:00:02(host2) joins the same LAN, as ce:09:00:00:00:09 does"
-    assert f"Warning: {said} [lan-loop]\n" in status.summary(node(host=host))
-    assert said in report.build(node(host=host))["Warnings"]
+    assert f"Warning: {said} [lan-loop]\n" in status.summary(build(node(host=host)))
+    assert said in decoded(node(host=host))["Warnings"]
 
 
 def test_ports_that_somebody_keeps_changing() -> None:
     warnings = (NodeWarning(WarningCode.PORT_CHANGED, "port vethwepl1 keeps changing"),)
     view = node(containers=AttachmentsView(1, 0, Durations(), Durations(), 9, warnings))
-    assert f"        Warning: {warnings[0]} [port-changed]\n" in status.summary(view)
+    assert f"        Warning: {warnings[0]} [port-changed]\n" in status.summary(build(view))
 
 
 def test_json_is_safe_on_a_terminal() -> None:
@@ -259,9 +260,9 @@ def test_json_is_safe_on_a_terminal() -> None:
 
 def test_networks_and_containers_of_all_hosts_add_one_line() -> None:
     view = msgspec.structs.replace(node(), networks=KnownNetworks(NETWORKS, ENDPOINTS))
-    before, line, after = status.summary(view).partition(
+    before, line, after = status.summary(build(view)).partition(
         "       Networks: 3, with 4 containers on all hosts\n"
     )
     assert line
-    assert before + after == status.summary(node())
-    assert report.summary(view)["AllHosts"] == {"Networks": 3, "Containers": 4}
+    assert before + after == status.summary(build(node()))
+    assert report.summary(build(view))["AllHosts"] == {"Networks": 3, "Containers": 4}

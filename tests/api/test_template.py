@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
@@ -10,8 +11,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from tests.api.views import node, samples
-from weftnet.api.views import report
 from weftnet.api.views.printable import ABSENT, json_text
+from weftnet.api.views.report import build
 from weftnet.api.views.template import OpenMap, RenderError, Template, TemplateError
 
 DATA: dict[str, Any] = {
@@ -142,9 +143,9 @@ def test_vectors(each: dict[str, Any]) -> None:
         assert f"{caught.value}\n" == each["body"]
     elif each["status"] == 500:
         with pytest.raises(RenderError):
-            Template(text).render(report.build(node()))
+            Template(text).render(build(node()))
     else:
-        assert Template(text).render(report.build(node())) == each["body"]
+        assert Template(text).render(build(node())) == each["body"]
 
 
 def test_the_vectors_cover_each_kind_of_response() -> None:
@@ -152,7 +153,7 @@ def test_the_vectors_cover_each_kind_of_response() -> None:
 
 
 def test_templates_of_scripts() -> None:
-    data = report.build(node())
+    data = build(node())
     template = (
         "{{range .Router.Connections}}{{if .Outbound}}->{{end}} {{.Address}} {{.Attrs.name}}"
         "{{if .Attrs.encrypted}} encrypted{{end}}{{end}}"
@@ -164,8 +165,8 @@ def test_templates_of_scripts() -> None:
 
 
 def test_parts_that_are_off() -> None:
-    data = report.for_template(node())
-    assert Template("{{json .}}").render(data) == json_text(report.build(node()))
+    data = build(node())
+    assert not {"IPAM", "DNS", "Proxy"} & json.loads(Template("{{json .}}").render(data)).keys()
     for part in ("IPAM", "DNS", "Proxy", "Plugin"):
         ask = f"{{{{if .{part}}}}}on{{{{else}}}}off{{{{end}}}} {{{{.{part}}}}}"
         assert Template(ask).render(data) == "off <nil>"

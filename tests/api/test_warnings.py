@@ -7,8 +7,9 @@ from collections import defaultdict
 from msgspec.structs import replace
 
 from tests.api.views import SEEDED, member, node, seen
-from weftnet.api.views import metrics, report, status
+from weftnet.api.views import metrics, status
 from weftnet.api.views.printable import json_text
+from weftnet.api.views.report import build
 from weftnet.api.views.warnings import warnings
 from weftnet.contract.members import MemberRecord, MemberRole, MembersView
 from weftnet.contract.warnings import NodeWarning, WarningCode, from_report
@@ -22,13 +23,13 @@ VIEW = node(member(warnings=(NO_PASSWORD,)), host=HostView((), defaultdict(int),
 
 
 def test_status_shows_the_most_severe_warning_first_with_its_code():
-    first, second = re.findall(r"Warning: (.*)", status.summary(VIEW))
+    first, second = re.findall(r"Warning: (.*)", status.summary(build(VIEW)))
     assert first == "a loop; run 'ip link delete a' [lan-loop]"
     assert second.endswith("give --password-file [no-password]")
 
 
 def test_the_report_keeps_its_sentences_and_adds_records():
-    found = json.loads(json_text(report.build(VIEW)))
+    found = json.loads(json_text(build(VIEW)))
     assert found["Warnings"] == [str(LOOP), str(NO_PASSWORD)]
     assert found["WarningDetails"][0] == {
         "Code": "lan-loop",
@@ -36,6 +37,7 @@ def test_the_report_keeps_its_sentences_and_adds_records():
         "Text": "a loop",
         "Remedy": "run 'ip link delete a'",
         "Subject": "a",
+        "About": [],
     }
     assert from_report(found) == [LOOP, NO_PASSWORD]
 
@@ -47,7 +49,7 @@ def test_reports_of_other_releases_are_read():
 
 
 def test_the_metric_has_a_series_for_every_code():
-    text = metrics.exposition(VIEW).decode()
+    text = metrics.exposition(build(VIEW)).decode()
     found = dict(re.findall(r'weft_warnings\{code="(.*?)",severity="\w+"\} (\d+)', text))
     assert found == dict.fromkeys(WarningCode, "0") | {"lan-loop": "1", "no-password": "1"}
 

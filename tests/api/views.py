@@ -12,6 +12,8 @@ from msgspec.structs import replace
 from tests.control.router_link.fake_router import READY
 from tests.control.router_link.fake_router import report as fake_report
 from weftnet.api.node_view import MembershipView, NodeView
+from weftnet.api.views.printable import json_bytes
+from weftnet.api.views.report import build
 from weftnet.base.names import PeerName
 from weftnet.contract.ipc import (
     BroadcastRoute,
@@ -54,6 +56,11 @@ def sample(path: str, method: str = "GET", accept: str | None = None, nth: int =
         for each in samples()
         if (each["method"], each["path"], each["request_headers"]) == (method, path, headers)
     ][nth]
+
+
+def decoded(view: NodeView) -> Any:
+    """Return a node's report as a client decodes it from JSON."""
+    return json.loads(json_bytes(build(view)))
 
 
 def forwarder(**changes: Any) -> ForwarderReport:

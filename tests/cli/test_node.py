@@ -18,6 +18,7 @@ from tests.api.views import forwarder, live, member, node, target
 from tests.control.processes import ROOT, weft
 from tests.control.router_link.fake_router import READY
 from weftnet.api.views import status
+from weftnet.api.views.report import build
 from weftnet.cli.client import own_bridge
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.run_lock import LOCK_NAME
@@ -40,10 +41,10 @@ def _at(served: Served) -> tuple[str, str]:
 def test_status(served: Served) -> None:
     done = weft("status", *_at(served))
     assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout == f"\n{status.summary(served.view)}\n"
+    assert done.stdout == f"\n{status.summary(build(served.view))}\n"
     for part in ("connections", "peers", "targets"):
         done = weft("status", part, *_at(served))
-        assert done.stdout == getattr(status, part)(served.view)
+        assert done.stdout == getattr(status, part)(build(served.view))
         assert isinstance(json.loads(weft("status", part, "--json", *_at(served)).stdout), list)
 
 

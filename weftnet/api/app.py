@@ -39,7 +39,7 @@ from weftnet.api import ping as ping_routes
 from weftnet.api import policy as policy_routes
 from weftnet.api.guard import Guard, read_body
 from weftnet.api.http_addr import TcpAddr
-from weftnet.api.node_view import NodeView, Observe
+from weftnet.api.node_view import Observe
 from weftnet.api.policy import DenialAccess
 from weftnet.api.routing import (
     ERROR_HANDLERS,
@@ -51,10 +51,10 @@ from weftnet.api.routing import (
     text_response,
 )
 from weftnet.api.views import report, status
-from weftnet.api.views.connections import own_connections, peer_paths
 from weftnet.api.views.printable import json_bytes, printable
 from weftnet.api.views.template import RenderError, Template
 from weftnet.base.threads import run_in_thread
+from weftnet.contract.report import Report
 from weftnet.host.address_spec import AddressSpec
 from weftnet.host.service import HostService
 from weftnet.ipam.service import IpamService
@@ -70,8 +70,8 @@ _NOT_DOCKER: Final = (
     "--net=weave"
 )
 
-Text = Callable[[NodeView], str | None]
-Records = Callable[[NodeView], Any]
+Text = Callable[[Report], str | None]
+Records = Callable[[Report], Any]
 
 #: The pause after a :class:`PacedResponse` is built, as a multiple of the CPU time for building it.
 _PAUSE_FACTOR: Final = 9
@@ -199,22 +199,17 @@ def _remove_networks(services: Services) -> Endpoint:
 
 
 def _status_routes(observe: Observe) -> list[Route]:
-    endpoints: list[tuple[str, Text, Records]] = [
-        ("/status", status.summary, report.summary),
-        ("/status/connections", status.connections, own_connections),
-        ("/status/paths", status.paths, peer_paths),
-        ("/status/peers", status.peers, lambda view: view.membership.peers),
-        ("/status/targets", status.targets, report.targets),
-        ("/status/ipam", status.ipam, report.ipam_shares),
-        ("/status/dns", names_routes.status, names_routes.records),
-    ]
-    return [
-        *(
-            route(path, _status_handler(observe, text, records))
-            for path, text, records in endpoints
-        ),
-        route("/report", _report_handler(observe)),
-    ]
+    endpoints: dict[str, tuple[Text, Records]] = {
+        "/status": (status.summary, report.summary),
+        "/status/connections": (status.connections, lambda found: list(found.router.connections)),
+        "/status/paths": (status.paths, lambda found: found.paths),
+        "/status/peers": (status.peers, report.peers),
+        "/status/targets": (status.targets, lambda found: list(found.router.targets)),
+        "/status/ipam": (status.ipam, report.ipam_shares),
+        "/status/dns": (status.dns, status.dns_entries),
+    }
+    routes = [route(path, _status_handler(observe, *each)) for path, each in endpoints.items()]
+    return [*routes, route("/report", _report_handler(observe))]
 
 
 def _ui_routes(observe: Observe, services: Services) -> list[Route]:
@@ -261,11 +256,11 @@ def _status_handler(observe: Observe, text: Text, records: Records) -> Endpoint:
     """Make a handler that responds with text or JSON, or with 404 if ``text`` returns None."""
 
     async def handle(request: Request) -> Response:
-        view = await observe(0)
-        code = 200 if view.is_ready else 503
-        if _wants_json(request) and (found := records(view)) is not None:
-            return Response(json_bytes(found, indent=4), code, media_type=JSON)
-        body = text(view)
+        found = report.build(await observe(0), dns_entries=text is status.dns)
+        code = 200 if found.ready else 503
+        if _wants_json(request) and (selected := records(found)) is not None:
+            return Response(json_bytes(selected, indent=4), code, media_type=JSON)
+        body = text(found)
         return await _not_found(request, None) if body is None else text_response(body, code)
 
     return handle
@@ -281,7 +276,7 @@ def _report_handler(observe: Observe) -> Endpoint:
         if len(formats) != 1:
             return text_response("error: must supply one format parameter\n", 400)
         template = Template(formats[0])
-        data = report.for_template(await observe(MACS_MAX))
+        data = report.build(await observe(MACS_MAX))
         try:
             return text_response(await run_in_thread(template.render, data))
         except RenderError as err:  # Weave Net gives the client no more detail
@@ -293,7 +288,7 @@ def _report_handler(observe: Observe) -> Endpoint:
 async def _exposition(observe: Observe) -> bytes:
     from weftnet.api.views.metrics import exposition
 
-    return exposition(await observe(0))
+    return exposition(report.build(await observe(0), dns_entries=False))
 
 
 def _metrics_handler(observe: Observe) -> Endpoint:

@@ -17,28 +17,23 @@ Ref: docs/reference/http-api.md#dns, vectors ``http_api_samples.json``.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final
 
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.routing import Route
 
 from weftnet.api.guard import read_body
-from weftnet.api.node_view import NodeView
 from weftnet.api.routing import JSON, fields_of, route
-from weftnet.api.views.printable import NIL, json_text, printable
+from weftnet.api.views.printable import json_text, printable
 from weftnet.base.address_plan import FAMILIES
-from weftnet.base.ip import Family
-from weftnet.base.names import PeerName
-from weftnet.mesh.gossip.dns_wire import NUMBERS, Name, State, parse_address
-from weftnet.nameserver.status import NamesView
+from weftnet.mesh.gossip.dns_wire import NUMBERS, parse_address
 
 if TYPE_CHECKING:
     from weftnet.nameserver.service import NameService
 
 _REMARKS: Final = ("remarks", "true")
-_ID_SHOWN_LEN: Final = 12
 
 
 def routes(names: NameService | None) -> list[Route]:
@@ -121,9 +116,10 @@ class _Handlers:
                 "Version": state.version,
                 "Tombstone": state.tombstone,
             }
-            for name, state in _only(families, self._names.view().entries())
+            for name, state in self._names.view().entries()
+            if any(name.addr in NUMBERS[family] for family in families)
         ]
-        return PlainTextResponse(json_text(found or NIL) + "\n")
+        return PlainTextResponse(json_text(found or None) + "\n")
 
     async def domain(self, _: Request) -> Response:
         """Return the domain."""
@@ -151,70 +147,9 @@ def _address(request: Request) -> int | None:
     return parse_address(request.path_params["ip"])
 
 
-def _only(
-    families: Collection[Family], entries: list[tuple[Name, State]]
-) -> list[tuple[Name, State]]:
-    ranges = [NUMBERS[family] for family in families]
-    return [entry for entry in entries if any(entry[0].addr in each for each in ranges)]
-
-
 def _bad_address(request: Request) -> Response:
     return _error(f"invalid IP Address: {printable(request.path_params['ip'])}", 400)
 
 
 def _error(text: str, code: int) -> Response:
     return PlainTextResponse(f"{printable(text)}\n", code)
-
-
-# Status, report and metrics ----------------------------------------------------------------------
-
-
-def status(view: NodeView) -> str | None:
-    """Return the text of ``GET /status/dns``, a line for each name; None if DNS is off."""
-    if view.names is None:
-        return None
-    domain = f".{view.names.domain}"
-    living = [(name, name.address) for name, state in view.names.entries() if not state.tombstone]
-    width = max((15, *(len(address) for _, address in living)))
-    return "".join(
-        f"{name.hostname.removesuffix(domain):<12} {address:<{width}} "
-        f"{name.container[:_ID_SHOWN_LEN]:>12} {PeerName.from_int(name.origin)}\n"
-        for name, address in living
-    )
-
-
-def records(view: NodeView) -> list[dict[str, Any]] | None:
-    """Return the JSON records of ``GET /status/dns``; None if DNS is off."""
-    if view.names is None:
-        return None
-    return [_record(name, state) for name, state in view.names.entries() if not state.tombstone]
-
-
-def summary(view: NamesView) -> dict[str, Any]:
-    """Return the DNS section of ``GET /status`` as a JSON record."""
-    return {
-        "Domain": view.domain,
-        "Upstream": list(view.upstream),
-        "Address": ",".join(view.addresses),
-        "TTL": view.ttl,
-        "Entries": view.living,
-    }
-
-
-def report(view: NamesView) -> dict[str, Any]:
-    """Return the DNS section of the report: Weave Net's keys, plus ``Entries6`` for IPv6."""
-    entries = view.entries()
-    ipv4, ipv6 = ([_record(*each) for each in _only([family], entries)] for family in Family)
-    found = summary(view) | {"Upstream": list(view.upstream) or NIL, "Entries": ipv4 or NIL}
-    return found | {"Entries6": ipv6} if ipv6 else found
-
-
-def _record(name: Name, state: State) -> dict[str, Any]:
-    return {
-        "Hostname": name.hostname,
-        "Origin": str(PeerName.from_int(name.origin)),
-        "ContainerID": name.container,
-        "Address": name.address,
-        "Version": state.version,
-        "Tombstone": state.tombstone,
-    }

@@ -15,11 +15,11 @@ from weftnet.cli.terminal import display_width, highlight, table
 from weftnet.contract.overlays import FAST, SLEEVE, TCP
 from weftnet.contract.status import (
     LOSSY,
-    OVER_TCP,
     ConnectionRecord,
     DirectPath,
     PeerPath,
     RouteKind,
+    faults_of,
 )
 from weftnet.options.common import DEFAULT_PORT
 
@@ -27,9 +27,6 @@ _TITLES: Final = ("HOST", "ADDRESS", "STATE", "PATH", "ENCRYPTION", "RTT", "LOSS
 #: The label printed before each value if the terminal is too narrow for columns.
 _LABELS: Final = ("", "", "", "", "encryption ", "RTT ", "loss ", "MTU ")
 _PATHS: Final = {FAST: "fast path", SLEEVE: "UDP", TCP: "TCP"}
-#: Prefixes of the reasons for not using the fast path that follow from the configuration. Such a
-#: reason is not shown as a fault.
-_CHOSEN: Final = ("it is encrypted", "--no-fastdp")
 _NICK_LEN_MAX: Final = 40
 #: Maximum number of idle peers that get a row. If there are more, as in a thin mesh, the table
 #: shows only their number.
@@ -103,13 +100,13 @@ def _rows(
         if each.name is None:
             yield [*head, *[""] * 5], _target_faults(each, now_s)
             continue
-        cells, faults = _measurements(each)
+        cells, faults = _measurements(each), faults_of(each)
         cells[0] = relay(routes.pop(each.name, None)) or cells[0]
         yield [*head, *cells], [*faults, each.not_trusted] if each.not_trusted else faults
     for route in routes.values():
         if (path := route.path) is not None:
             address = path.address.removesuffix(f":{DEFAULT_PORT}")
-            cells, faults = _measurements(path)
+            cells, faults = _measurements(path), faults_of(path)
         else:
             address, cells = "", [relay(route), *[""] * 4]
             faults = [route.reason] if route.reason and route.route is not RouteKind.IDLE else []
@@ -138,23 +135,16 @@ def _host_names(nicks: dict[str, str]) -> dict[str, str]:
     }
 
 
-def _measurements(link: ConnectionRecord | DirectPath) -> _Row:
-    """Return the cells from PATH to MTU, and the faults, of a connection or a direct path."""
+def _measurements(link: ConnectionRecord | DirectPath) -> list[str]:
+    """Return the cells from PATH to MTU of a connection or a direct path."""
     encryption = (link.cipher if link.encrypted else "") or "none"
     loss = "" if link.loss is None else f"{link.loss:.0%}"
-    faults = [link.degraded] if link.degraded else []
     rtt = f"{milliseconds(link.rtt_ms)} ms" if link.rtt_ms else ""
     if isinstance(link, ConnectionRecord) and link.state != "established":
-        cells = ["", encryption, rtt if _is_avoided_for_loss(link) else "", loss, ""]
-        return cells, faults or ["TCP is connected, but UDP does not pass"]
-    if link.overlay == TCP:  # show no MTU, because TCP forwards packets of any length
-        if OVER_TCP not in (link.degraded or ""):
-            faults.append(f"UDP does not pass, so {OVER_TCP}, which is slower")
-        return [_PATHS[TCP], encryption, rtt, loss, ""], faults
-    if link.not_fast and link.cipher != "aes-256-gcm" and not link.not_fast.startswith(_CHOSEN):
-        faults.append(f"no fast path: {link.not_fast}")
-    path = _PATHS.get(link.overlay or "", link.overlay or "")
-    return [path, encryption, rtt, loss, str(link.mtu or "")], faults
+        return ["", encryption, rtt if _is_avoided_for_loss(link) else "", loss, ""]
+    # TCP has no MTU to show, because it forwards packets of any length.
+    mtu = "" if link.overlay == TCP else str(link.mtu or "")
+    return [_PATHS.get(link.overlay or "", link.overlay or ""), encryption, rtt, loss, mtu]
 
 
 def _target_faults(target: ConnectionRecord, now_s: float) -> list[str]:

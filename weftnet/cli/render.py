@@ -2,94 +2,67 @@
 
 from __future__ import annotations
 
+from collections import Counter as Tally
 from collections.abc import Iterable
-from typing import Any
-
-import msgspec
 
 from weftnet.api.views.printable import printable
 from weftnet.base.text import milliseconds
 from weftnet.cli.terminal import table
 from weftnet.contract import flow_cache
 from weftnet.contract.counters import Counter
+from weftnet.contract.report import Ipam, Report
 from weftnet.contract.status import ConnectionRecord, ForwarderRecord
 
 
-def print_report(report: dict[str, Any]) -> None:
+def print_report(report: Report) -> None:
     """Print identity, connections, MAC addresses and every counter that is not zero."""
-    router = report["Router"]
-    state = "ready" if report["Ready"] else "not ready"
-    _print_line(f"{_peer(router)}  {state}  version {report['Version']}")
-    if report["UptimeSeconds"] is not None:
+    router, state = report.router, "ready" if report.ready else "not ready"
+    _print_line(f"{router.name}({router.nick})  {state}  version {report.version}")
+    if report.uptime_seconds is not None:
         _print_line(
-            f"router up {report['UptimeSeconds']:.0f} s, capture {report['Capture']}, "
-            f"loops {report['Loops']}, MTU {report['MTU']}, "
-            f"bridge repairs {report['BridgeRepairs']}",
+            f"router up {report.uptime_seconds:.0f} s, capture {report.capture}, "
+            f"loops {report.loops}, MTU {report.mtu}, bridge repairs {report.bridge_repairs}",
         )
-    ignored, lost = router["MessagesIgnored"], router["UnicastsLost"]
+    ignored, lost = router.messages_ignored, router.unicasts_lost
     if ignored or lost:
         _print_line(f"mesh messages ignored {ignored}, gossip unicasts lost {lost}")
-    if cache := report["FlowCache"]:
+    if cache := report.flow_cache:
         _print_line(f"flow cache {flow_cache.summary(cache | {'RefusedPorts': ()})}")
         for port in cache["RefusedPorts"]:
             _print_line(f"Not cached: {port['Reason']}")
-    for warning in report["Warnings"]:
+    for warning in report.warnings:
         _print_line(f"Warning: {warning}")
-    connections = msgspec.convert(router["Connections"] or [], list[ConnectionRecord])
-    forwarders = msgspec.convert(report["Forwarders"], list[ForwarderRecord])
-    for each in forwarders:
+    for each in report.forwarders:
         if each.degraded:
             _print_line(f"Degraded: {each.label}: {each.degraded}")
-    _print_table(
-        "Connections",
-        ("address", "state", "peer or error"),
-        (
-            (
-                f"{'->' if each.outbound else '<-'} {each.address}",
-                each.state,
-                f"{each.name}({each.nick})" if each.name else each.info,
-            )
-            for each in connections
-        ),
-    )
-    _print_table(
-        "Forwarders",
-        ("peer", "cipher", "mtu", "rtt", "loss", "tx bytes", "rx bytes"),
-        (
-            (
-                each.label,
-                each.cipher,
-                each.mtu,
-                each.rtt_ms and f"{milliseconds(each.rtt_ms)} ms",
-                None if each.loss is None else f"{each.loss:.0%}",
-                each.tx_bytes,
-                each.rx_bytes,
-            )
-            for each in forwarders
-        ),
-    )
-    _print_ranges(report.get("IPAM"))
-    _print_table(
-        f"MAC addresses ({router['MACsTotal']})",
-        ("mac", "peer", "last seen"),
-        ((each["Mac"], _peer(each), each["LastSeen"]) for each in router["MACs"] or ()),
-    )
+    connections = map(_connection_row, router.connections)
+    _print_table("Connections", ("address", "state", "peer or error"), connections)
+    titles = ("peer", "cipher", "mtu", "rtt", "loss", "tx bytes", "rx bytes")
+    _print_table("Forwarders", titles, map(_forwarder_row, report.forwarders))
+    if report.ipam:
+        _print_ranges(report.ipam)
+    macs = ((e["Mac"], f"{e['Name']}({e['NickName']})", e["LastSeen"]) for e in router.macs)
+    _print_table(f"MAC addresses ({router.macs_total})", ("mac", "peer", "last seen"), macs)
     meanings = {counter.value: counter.meaning for counter in Counter}
-    _print_table(
-        "Counters",
-        ("counter", "value", "meaning"),
-        (
-            (name, value, meanings.get(name, ""))
-            for name, value in report["Counters"].items()
-            if value
-        ),
-    )
+    counters = ((name, n, meanings.get(name, "")) for name, n in report.counters.items() if n)
+    _print_table("Counters", ("counter", "value", "meaning"), counters)
 
 
-def print_paths(report: dict[str, Any]) -> None:
+def _connection_row(each: ConnectionRecord) -> tuple[object, ...]:
+    peer = f"{each.name}({each.nick})" if each.name else each.info
+    return f"{'->' if each.outbound else '<-'} {each.address}", each.state, peer
+
+
+def _forwarder_row(each: ForwarderRecord) -> tuple[object, ...]:
+    rtt = each.rtt_ms and f"{milliseconds(each.rtt_ms)} ms"
+    loss = None if each.loss is None else f"{each.loss:.0%}"
+    return each.label, each.cipher, each.mtu, rtt, loss, each.tx_bytes, each.rx_bytes
+
+
+def print_paths(report: Report) -> None:
     """Print for each neighbour which frames the kernel and the router forward, and how many."""
     rows: list[tuple[object, ...]] = []
-    for each in msgspec.convert(report["Forwarders"], list[ForwarderRecord]):
+    for each in report.forwarders:
         sent, received = each.kernel_tx_frames, each.kernel_rx_frames
         by_router = (each.tx_frames - sent, each.rx_frames - received)
         kernel, router = "between known MAC addresses", "first, flooded, oversized and GSO frames"
@@ -102,27 +75,14 @@ def print_paths(report: dict[str, Any]) -> None:
         _print_line("No frames are forwarded: the node has no connected peer; see weft status.")
 
 
-def _print_ranges(ipam: dict[str, Any] | None) -> None:
+def _print_ranges(ipam: Ipam) -> None:
     """Print the number of addresses that each peer owns, the largest first."""
-    shares: dict[tuple[str, str, bool], int] = {}
-    for entry in (ipam or {}).get("Entries") or ():
-        key = (entry["Peer"], entry["Nickname"], entry["IsKnownPeer"])
-        shares[key] = shares.get(key, 0) + entry["Size"]
-    if ipam is not None:
-        _print_table(
-            f"Addresses of {ipam['Range']}, {ipam['ActiveIPs']} in use here",
-            ("peer", "addresses", ""),
-            (
-                (f"{name}({nick})", size, "" if known else "unreachable")
-                for (name, nick, known), size in sorted(
-                    shares.items(), key=lambda item: (-item[1], item[0])
-                )
-            ),
-        )
-
-
-def _peer(each: dict[str, Any]) -> str:
-    return f"{each['Name']}({each['NickName']})"
+    shares = Tally[tuple[str, bool]]()
+    for entry in ipam.entries:
+        shares[f"{entry.peer}({entry.nickname})", entry.is_known_peer] += entry.size
+    rows = [(peer, size, "" if known else "unreachable") for (peer, known), size in shares.items()]
+    title = f"Addresses of {ipam.range}, {ipam.active_ips} in use here"
+    _print_table(title, ("peer", "addresses", ""), sorted(rows, key=lambda row: (-row[1], row)))
 
 
 def _print_line(text: str) -> None:

@@ -11,11 +11,13 @@ from __future__ import annotations
 
 import datetime as dt
 import enum
+from collections.abc import Sequence
 from typing import Any, Final, Self
 
 import msgspec
 
 from weftnet.base.names import PeerName
+from weftnet.contract.overlays import TCP
 
 LOSS_REMEDY: Final = (
     "look for an overloaded or faulty line, or a limit on UDP, between the hosts; "
@@ -24,30 +26,24 @@ LOSS_REMEDY: Final = (
 #: The beginnings of two of the reasons in ``degraded``.
 LOSSY: Final = "lossy: "
 OVER_TCP: Final = "frames go over TCP"
-#: The keys that are not the field's name in Pascal case.
-_KEYS: Final = {
-    "ack_ms": "AckMilliseconds",
-    "key_age_s": "KeyAgeSeconds",
-    "mtu": "MTU",
-    "nat": "NAT",
-    "nick": "NickName",
-    "path_mtu": "PathMTU",
-    "rtt_ms": "RTTMilliseconds",
-    "short_id": "ShortID",
-    "uid": "UID",
-    "via_nick": "ViaNickName",
+#: The beginnings of the reasons in ``not_fast`` that follow from the configuration.
+_CHOSEN: Final = ("it is encrypted", "--no-fastdp")
+#: The words of a field's name that its key does not simply capitalise.
+_WORDS: Final = {"nick": "NickName", "s": "Seconds", "ms": "Milliseconds"} | {
+    word.lower(): word
+    for word in ("DNS", "ID", "IP", "IPAM", "IPs", "MACs", "MTU", "NAT", "RTT", "TTL", "UID")
 }
 
 
 def _key(field: str) -> str:
-    return _KEYS.get(field) or field.title().replace("_", "")
+    return "".join(_WORDS.get(word, word.title()) for word in field.split("_"))
 
 
-class _Record(msgspec.Struct, frozen=True, rename=_key):
+class Record(msgspec.Struct, frozen=True, rename=_key):
     """A struct whose JSON keys are in Pascal case, as in Weave Net."""
 
 
-class _OfPeer(_Record, frozen=True):
+class OfPeer(Record, frozen=True):
     """A record about the peer with this name and nickname."""
 
     name: str
@@ -64,7 +60,7 @@ class _OfPeer(_Record, frozen=True):
         return f"{self.name}({self.nick})"
 
 
-class LinkRecord(_OfPeer, frozen=True):
+class LinkRecord(OfPeer, frozen=True):
     """A connection as the peer at one of its ends reports it; ``name`` is the other end."""
 
     address: str
@@ -72,16 +68,16 @@ class LinkRecord(_OfPeer, frozen=True):
     established: bool
 
 
-class PeerRecord(_OfPeer, frozen=True):
+class PeerRecord(OfPeer, frozen=True):
     """A peer and its connections."""
 
     uid: int | None = None
     short_id: int | None = None
     version: int | None = None
-    connections: tuple[LinkRecord, ...] = ()
+    connections: Sequence[LinkRecord] = ()
 
 
-class ConnectionRecord(_Record, frozen=True):
+class ConnectionRecord(Record, frozen=True):
     """A connection of this node, or a target address to which the node is not connected.
 
     For a connection, ``state`` is "established" or "pending". For a target, ``name`` is None, and
@@ -149,7 +145,7 @@ class ConnectionRecord(_Record, frozen=True):
         return cls(address, True, state, info, error=error, retry_at=retry_at)
 
 
-class DirectPath(_Record, frozen=True):
+class DirectPath(Record, frozen=True):
     """A direct path, with the measurements of a :class:`ConnectionRecord`."""
 
     address: str
@@ -176,6 +172,19 @@ class DirectPath(_Record, frozen=True):
         return self.cipher != "none"
 
 
+def faults_of(link: ConnectionRecord | DirectPath) -> list[str]:
+    """Return what is wrong with a connection or direct path, such as why it uses TCP."""
+    faults = [link.degraded] if link.degraded else []
+    if isinstance(link, ConnectionRecord) and link.state != "established":
+        return faults or ["TCP is connected, but UDP does not pass"]
+    if link.overlay == TCP:
+        if OVER_TCP not in (link.degraded or ""):
+            faults.append(f"UDP does not pass, so {OVER_TCP}, which is slower")
+    elif link.not_fast and link.cipher != "aes-256-gcm" and not link.not_fast.startswith(_CHOSEN):
+        faults.append(f"no fast path: {link.not_fast}")
+    return faults
+
+
 class RouteKind(enum.StrEnum):
     """How frames reach a peer. ``IDLE`` means that no frames flow now, and any would be relayed."""
 
@@ -186,7 +195,7 @@ class RouteKind(enum.StrEnum):
     UNREACHABLE = "unreachable"
 
 
-class PeerPath(_OfPeer, frozen=True):
+class PeerPath(OfPeer, frozen=True):
     """The path to one peer.
 
     ``via`` is the next hop of relayed frames. ``is_neighbour`` is true if this node has a
@@ -201,8 +210,8 @@ class PeerPath(_OfPeer, frozen=True):
     is_neighbour: bool = False
 
 
-class ForwarderRecord(_OfPeer, frozen=True):
-    """The router's side of a connection; see ``ipc.ForwarderReport``."""
+class ForwarderRecord(OfPeer, frozen=True):
+    """The router's side of a connection or direct path; see ``ipc.ForwarderReport``."""
 
     address: str
     state: str
@@ -227,9 +236,12 @@ class ForwarderRecord(_OfPeer, frozen=True):
     kernel_tx_frames: int = 0
     kernel_rx_frames: int = 0
     loss: float | None = None
+    silent: bool = False
+    silences: int = 0
+    lossy: bool = False
 
 
-class Restart(_Record, frozen=True):
+class Restart(Record, frozen=True):
     """An unplanned restart of ``control``, the ``router`` or the whole ``node``.
 
     ``time`` is when the process ended. ``reason`` completes a sentence that begins with

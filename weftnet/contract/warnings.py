@@ -168,7 +168,12 @@ class NodeWarning(msgspec.Struct, frozen=True, rename="pascal"):
     text: str
     remedy: str = ""
     subject: str = ""
+    #: Always the severity of ``code``. It is a field because the report has the key.
+    severity: Severity = _INFO
     about: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        msgspec.structs.force_setattr(self, "severity", self.code.severity)
 
     def __str__(self) -> str:
         return f"{self.text}; {self.remedy}" if self.remedy else self.text
@@ -180,9 +185,7 @@ class NodeWarning(msgspec.Struct, frozen=True, rename="pascal"):
 
     def record(self) -> dict[str, str]:
         """Return the warning as an element of ``WarningDetails`` in a JSON report."""
-        fields = {**msgspec.to_builtins(self), "Severity": self.code.severity.value}
-        del fields["About"]
-        return fields
+        return dict(msgspec.to_builtins(self))
 
 
 def not_writable(cause: str) -> NodeWarning:

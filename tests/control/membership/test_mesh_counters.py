@@ -9,9 +9,10 @@ import msgspec
 
 from tests.api.views import node
 from tests.sim.mesh.net import SimulatedMesh, name_of
-from weftnet.api.views import report
 from weftnet.api.views.printable import json_bytes
+from weftnet.api.views.report import build
 from weftnet.cli.render import print_report
+from weftnet.contract.report import from_json
 from weftnet.control.membership.mesh_view import PeerViews, membership
 from weftnet.mesh.gossip.gossip import UnicastOnly
 from weftnet.mesh.interface import Mesh
@@ -20,9 +21,9 @@ from weftnet.mesh.interface import Mesh
 def report_of(mesh: Mesh) -> tuple[dict, str]:
     """Return the part ``Router`` of the JSON report, and the text of the report."""
     view = node(membership(mesh, (), PeerViews()))
-    decoded, out = msgspec.json.decode(json_bytes(report.build(view))), io.StringIO()
+    decoded, out = msgspec.json.decode(json_bytes(build(view))), io.StringIO()
     with redirect_stdout(out):
-        print_report(decoded)
+        print_report(from_json(decoded))
     return decoded["Router"], out.getvalue()
 
 

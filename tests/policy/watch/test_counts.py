@@ -6,12 +6,15 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from prometheus_client.parser import text_string_to_metric_families
 from typer.testing import CliRunner
 
 from tests.api.served import Served
+from tests.api.views import node
 from tests.policy.watch.samples import SampleShop
 from weftnet.api.app import Services
-from weftnet.api.views.metrics import policy_metrics
+from weftnet.api.views.metrics import exposition
+from weftnet.api.views.report import build
 from weftnet.cli.commands.policy_activity import commands
 from weftnet.policy.status import PolicyCount, PolicyView
 
@@ -53,8 +56,8 @@ def test_list_has_a_column_once_something_was_audited(
 
 
 def test_audited_packets_have_a_metric_of_their_own() -> None:
-    values = {
-        one.name: one.value for each in policy_metrics(Counted(45).found) for one in each.samples
-    }
+    text = exposition(build(node(policy=Counted(45).found))).decode()
+    families = text_string_to_metric_families(text)
+    values = {one.name: one.value for each in families for one in each.samples}
     assert values["weft_policy_audited_packets_total"] == 45
     assert values["weft_policy_denied_packets_total"] == 3

@@ -10,8 +10,6 @@ vectors ``http_api_samples.json``.
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable
 from functools import partial
 from typing import Any, Final
 
@@ -30,13 +28,9 @@ from weftnet.contract.status import (
     RouteKind,
 )
 
-#: All connection states, in the order of the status summary. Weave Net does not count "waiting".
-STATES: Final = ("established", "pending", "retrying", "failed", "connecting", "waiting")
-
-#: The traffic counters, which have the same names in ForwarderReport and ForwarderRecord.
-_COUNTS: Final = [
-    name for name in ForwarderRecord.__struct_fields__ if "tx_" in name or "rx_" in name
-]
+#: The fields that ForwarderRecord takes from ForwarderReport as they are.
+_TRAFFIC: Final = [name for name in ForwarderRecord.__struct_fields__ if "x_" in name]
+_SAME: Final = (*_TRAFFIC, "silent", "silences", "lossy")
 _PENDING: Final = "datagrams of its connection do not get through yet"
 _LOSSY: Final = "its connection loses many packets"
 _TURNED_OFF: Final = "direct paths are turned off on this node"
@@ -114,22 +108,19 @@ def _ack_ms(report: ForwarderReport) -> float | None:
     return None if report.echoes else report.rtt_us / 1000 or None
 
 
-def forwarders(view: NodeView) -> list[ForwarderRecord]:
-    """Return the router's record of each connection; empty if the router has not reported."""
-    return [
-        ForwarderRecord(
-            each.peer.hex(":"),
-            each.nick,
-            each.addr,
-            each.state,
-            heard_seconds_ago=each.heard_ago_s if each.heard_ago_s >= 0 else None,
-            stack_fragmentation=each.stack_frag,
-            segments_refused=each.segments_refused or None,
-            **_measured(each),
-            **{name: getattr(each, name) for name in _COUNTS},
-        )
-        for each in (view.report.forwarders if view.report else ())
-    ]
+def forwarder(report: ForwarderReport) -> ForwarderRecord:
+    """Return the record of the router's side of a connection or direct path."""
+    return ForwarderRecord(
+        report.peer.hex(":"),
+        report.nick,
+        report.addr,
+        report.state,
+        heard_seconds_ago=report.heard_ago_s if report.heard_ago_s >= 0 else None,
+        stack_fragmentation=report.stack_frag,
+        segments_refused=report.segments_refused or None,
+        **_measured(report),
+        **{name: getattr(report, name) for name in _SAME},
+    )
 
 
 def _direct_path(report: ForwarderReport) -> DirectPath:
@@ -143,22 +134,6 @@ def _direct_path(report: ForwarderReport) -> DirectPath:
         ack_ms=_ack_ms(report),
         **_measured(report),
     )
-
-
-def peer_states(view: NodeView) -> list[str]:
-    """Return the state of every connection in the topology, once for each end that reports it."""
-    return [
-        "established" if link.established else "pending"
-        for peer in view.membership.peers
-        for link in peer.connections
-    ]
-
-
-def count_states(states: Iterable[str]) -> str:
-    """Count the states that occur, in the order of STATES: ``2 established, 1 failed``."""
-    found = list(states)
-    counts = ((state, found.count(state)) for state in STATES)
-    return ", ".join(f"{count} {state}" for state, count in counts if count)
 
 
 def peer_paths(view: NodeView) -> list[PeerPath]:
@@ -189,9 +164,3 @@ def peer_paths(view: NodeView) -> list[PeerPath]:
         return record(route, hop.hex(":"), reason or _IDLE, via_nick=nicks.get(hop, ""))
 
     return [peer_path(peer, nick) for peer, nick in nicks.items() if peer != snapshot.name]
-
-
-def count_routes(view: NodeView) -> dict[RouteKind, int]:
-    """Count the peers by the kind of their path."""
-    counts = Counter(each.route for each in peer_paths(view))
-    return {route: counts[route] for route in RouteKind}

@@ -7,14 +7,14 @@ must neither move the cursor nor forge a line of the status output.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from operator import methodcaller
 from typing import Any, Final
 
 import msgspec
 
 from weftnet.base.text import printable
 
-__all__ = ["ABSENT", "NIL", "Absent", "Nil", "json_bytes", "json_text", "printable"]
+__all__ = ["ABSENT", "Absent", "json_bytes", "json_text", "printable"]
 
 #: Characters that a JSON encoder does not escape, but that terminals may act on: DEL, C1 controls,
 #: line separators and marks of text direction.
@@ -27,19 +27,6 @@ _UNSAFE: Final = (
 _UNSAFE_IN_JSON: Final = re.compile("|".join(map(chr, _UNSAFE)).encode())
 
 
-class Nil:
-    """An empty list that JSON shows as null, as Weave Net's report does."""
-
-    def __len__(self) -> int:
-        return 0
-
-    def __iter__(self) -> Iterator[Any]:
-        return iter(())
-
-
-NIL: Final = Nil()
-
-
 class Absent:
     """A missing part of a report, like a nil pointer in Weave Net.
 
@@ -49,6 +36,9 @@ class Absent:
     def __bool__(self) -> bool:
         return False
 
+    def as_json(self) -> None:
+        """Return the value that JSON has for the part."""
+
 
 ABSENT: Final = Absent()
 
@@ -57,8 +47,9 @@ def json_bytes(value: Any, indent: int = 0) -> bytes:
     """Encode ``value`` as JSON, on one line or indented.
 
     Characters that are unsafe on a terminal are escaped, which does not change the decoded value.
+    A value of a type that msgspec does not know must have a method ``as_json``.
     """
-    body = msgspec.json.encode(value, enc_hook=_null)
+    body = msgspec.json.encode(value, enc_hook=methodcaller("as_json"))
     del value  # In a large mesh this frees megabytes before the text is copied below.
     body = _UNSAFE_IN_JSON.sub(lambda match: b"\\u%04x" % ord(match[0].decode()), body)
     return msgspec.json.format(body, indent=indent) if indent else body
@@ -67,13 +58,3 @@ def json_bytes(value: Any, indent: int = 0) -> bytes:
 def json_text(value: Any) -> str:
     """Return :func:`json_bytes` as one line of text."""
     return json_bytes(value).decode()
-
-
-def _null(value: Any) -> None:
-    """Encode a :class:`Nil` or :class:`Absent` as null.
-
-    msgspec calls this hook for each value whose type it does not know. It expects
-    NotImplementedError if the hook does not know the type either.
-    """
-    if not isinstance(value, Nil | Absent):
-        raise NotImplementedError(f"{type(value).__name__} has no JSON")

@@ -8,150 +8,111 @@ Ref: docs/reference/scripting.md#status-texts, and the test vectors in tests/vec
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterator, Mapping
 from typing import Final
 
-from weftnet.api.node_view import KnownNetworks, NodeView
-from weftnet.api.views.connections import (
-    count_routes,
-    count_states,
-    own_connections,
-    peer_paths,
-    peer_states,
-)
 from weftnet.api.views.printable import printable
-from weftnet.api.views.report import ipv6_fields
-from weftnet.api.views.warnings import warnings
-from weftnet.base.address_plan import AddressPlan
-from weftnet.base.names import format_peer
+from weftnet.api.views.report import ipam_summary
 from weftnet.base.text import milliseconds
-from weftnet.contract import flow_cache, offloads
+from weftnet.contract import flow_cache
+from weftnet.contract.report import DnsEntry, Ipam, Report, Share
 from weftnet.contract.status import ConnectionRecord, DirectPath, PeerPath, PeerRecord, RouteKind
-from weftnet.ipam.status import IpamStatus, PeerShare
-from weftnet.nameserver.status import NamesView
 
+#: All connection states, in the order of the summary. Weave Net does not count "waiting".
+_STATES: Final = ("established", "pending", "retrying", "failed", "connecting", "waiting")
 _RESTARTS_MAX: Final = 3
+_ID_SHOWN_LEN: Final = 12
 
 
-def _line(key: str, value: object) -> str:
-    return f"{key:>15}: {value}\n"
-
-
-def summary(view: NodeView) -> str:
+def summary(report: Report) -> str:
     """Return the text of ``GET /status``, which ends in a newline.
 
     The command adds the blank lines around the text.
     """
-    member = view.membership
-    lowest, highest = member.protocol
-    protocol = f"weave {highest}" if lowest == highest else f"weave {lowest}..{highest}"
-    states = count_states(each.state for each in member.connections)
-    name = f"{view.snapshot.name.hex(':')}({printable(view.snapshot.nick)})"
-    cache = flow_cache.record(view.report)
-    return (
-        _line("Version", f"{view.version} (version check update disabled)")
-        + "\n"
-        + _line("Service", "router")
-        + _line("Protocol", protocol)
-        + _line("Name", name)
-        + _line("Encryption", _enabled(member.encryption))
-        + _line("PeerDiscovery", _enabled(member.discovery))
-        + _line("Targets", len(member.targets))
-        + _line("Connections", f"{len(member.connections)}" + (f" ({states})" if states else ""))
-        + _line("Peers", f"{len(member.peers)}{_peer_connections(view)}")
-        + _line("TrustedSubnets", ", ".join(member.trusted_subnets) or "none")
-        + _line("Router", _router(view))
-        + (_line("Members", view.members.summary) if view.members else "")
-        + _paths_summary(view)
-        + (_line("Floods", "limited, except multicast") if view.limits_floods else "")
-        + (_line("Offloads", offloads.summary(view.report)) if view.report else "")
-        + (_line("FlowCache", printable(flow_cache.summary(cache))) if cache else "")
-        + (_line("DockerDriver", view.docker.summary) if view.docker else "")
-        + (_line("Networks", _networks(view.networks)) if view.networks else "")
-        + _restarts(view)
-        + "".join(_line("Warning", printable(warning.line)) for warning in warnings(view))
-        + (_ipam_summary(view.ipam.status, view.plan) if view.ipam is not None else "")
-        + (_names_summary(view.names) if view.names is not None else "")
+    text = _lines(Version=f"{report.version} (version check update disabled)")
+    text += "\n" + _router_summary(report)
+    for each in report.restarts[-_RESTARTS_MAX:]:
+        text += _lines(Restarted=f"{each.time}, {each.subject} {each.reason}")
+    text += "".join(_lines(Warning=each.line) for each in report.warning_details)
+    if report.ipam:
+        text += "\n" + _lines(Service="ipam", **ipam_summary(report))
+    if (dns := report.dns) and (server := report.nameserver):
+        upstream, address = ", ".join(dns.upstream) or "none", dns.address.replace(",", ", ")
+        text += "\n" + _lines(Service="dns", Domain=dns.domain, Upstream=upstream, TTL=dns.ttl)
+        text += _lines(Entries=server.names, Address=address or server.no_address)
+    return text
+
+
+def _lines(**values: object) -> str:
+    """Return a line of the summary for each value that is not None."""
+    shown = (each for each in values.items() if each[1] is not None)
+    return "".join(f"{key:>15}: {printable(str(value))}\n" for key, value in shown)
+
+
+def _router_summary(report: Report) -> str:
+    router, cache = report.router, report.flow_cache
+    lowest, highest = router.protocol_min_version, router.protocol_max_version
+    own, others = (_counts(each) for each in (router.connection_states, router.peer_connections))
+    return _lines(
+        Service="router",
+        Protocol=f"weave {highest}" if lowest == highest else f"weave {lowest}..{highest}",
+        Name=f"{router.name}({router.nick})",
+        Encryption="enabled" if router.encryption else "disabled",
+        PeerDiscovery="enabled" if router.peer_discovery else "disabled",
+        Targets=len(router.targets),
+        Connections=f"{sum(router.connection_states.values())} ({own})" if own else 0,
+        Peers=f"{len(router.peers)}" + (f" (with {others} connections)" if others else ""),
+        TrustedSubnets=", ".join(router.trusted_subnets) or "none",
+        Router=_router_state(report),
+        Members=report.members.summary if report.members else None,
+        Paths=_routes(report),
+        Floods="limited, except multicast" if router.limits_floods else None,
+        Offloads=router.offloads,
+        FlowCache=flow_cache.summary(cache) if cache else None,
+        DockerDriver=report.docker_driver.summary if report.docker_driver else None,
+        Networks=_networks(*report.all_hosts.values()) if report.all_hosts else None,
     )
 
 
-def _restarts(view: NodeView) -> str:
-    """Return a line for each of the last restarts."""
-    return "".join(
-        _line("Restarted", printable(f"{each.time}, {each.subject} {each.reason}"))
-        for each in view.restarts[-_RESTARTS_MAX:]
-    )
+def _counts(counts: Mapping[str, int], order: tuple[str, ...] = _STATES) -> str:
+    """List the counts that are not 0: ``2 established, 1 failed``."""
+    return ", ".join(f"{counts[key]} {key}" for key in order if counts.get(key))
 
 
-def _networks(known: KnownNetworks) -> str:
-    networks, containers = known.counts().values()
+def _router_state(report: Report) -> str:
+    router, pid = report.router, report.pids["Router"]
+    if router.bridge is not None:
+        return f"ready (pid {pid}, {router.bridge} by {router.bridge_port})"
+    return "not running" if pid is None else f"starting (pid {pid})"
+
+
+def _routes(report: Report) -> str | None:
+    """Count the peers by route, if frames to some peer use a direct path or a relay."""
+    counts = Counter[str](each.route for each in report.paths)
+    if counts.keys() <= {RouteKind.CONNECTION, RouteKind.UNREACHABLE}:
+        return None
+    return _counts(counts, tuple(RouteKind)) + (" (thin mesh)" if report.router.thin_mesh else "")
+
+
+def _networks(networks: int, containers: int) -> str:
     return f"{networks}, with {containers} container{'' if containers == 1 else 's'} on all hosts"
 
 
-def _paths_summary(view: NodeView) -> str:
-    """Return the line "Paths" if frames to some peer use a direct path or a relay; else ""."""
-    counts = count_routes(view)
-    others = counts[RouteKind.DIRECT] + counts[RouteKind.RELAYED] + counts[RouteKind.IDLE]
-    if not others:
-        return ""
-    text = ", ".join(f"{count} {route}" for route, count in counts.items() if count)
-    return _line("Paths", f"{text} (thin mesh)" if view.membership.is_thin else text)
-
-
-def _ipam_summary(known: IpamStatus, plan: AddressPlan) -> str:
-    return (
-        "\n"
-        + _line("Service", "ipam")
-        + _line("Status", known.text)
-        + (_line("Votes", printable(known.paxos.text)) if known.paxos and known.paxos.text else "")
-        + _line("Range", known.range)
-        + _line("DefaultSubnet", known.default_subnet)
-        + "".join(_line(*each) for each in ipv6_fields(known, plan).items())
-    )
-
-
-def _names_summary(known: NamesView) -> str:
-    return (
-        "\n"
-        + _line("Service", "dns")
-        + _line("Domain", known.domain)
-        + _line("Upstream", ", ".join(known.upstream) or "none")
-        + _line("TTL", known.ttl)
-        + _line("Entries", known.living)
-        + _line("Address", ", ".join(known.addresses) or known.no_address)
-    )
-
-
-def _enabled(yes: bool) -> str:
-    return "enabled" if yes else "disabled"
-
-
-def _peer_connections(view: NodeView) -> str:
-    states = peer_states(view)
-    return f" (with {count_states(states)} connections)" if states else ""
-
-
-def _router(view: NodeView) -> str:
-    if view.ready is not None:
-        return f"ready (pid {view.router_pid}, {view.ready.bridge} by {view.ready.interface})"
-    return "not running" if view.router_pid is None else f"starting (pid {view.router_pid})"
-
-
-def connections(view: NodeView) -> str:
+def connections(report: Report) -> str:
     """Return ``GET /status/connections``.
 
     There is a line for each connection, then for each target without a connection, and then for
     each peer that is not a neighbour.
     """
-    paths_to_peers = peer_paths(view)
-    relays = {each.name: _via(each) for each in paths_to_peers if each.is_neighbour}
-    lines = (_connection(each, relays.get(each.name or "", [])) for each in own_connections(view))
-    return "".join((*lines, *(_path(each) for each in paths_to_peers if not each.is_neighbour)))
+    relays = {each.name: _via(each) for each in report.paths if each.is_neighbour}
+    lines = (_connection(one, relays.get(one.name or "", [])) for one in report.router.connections)
+    return "".join((*lines, *(_path(each) for each in report.paths if not each.is_neighbour)))
 
 
-def paths(view: NodeView) -> str:
+def paths(report: Report) -> str:
     """Return ``GET /status/paths``: the path to each peer."""
-    return "".join(map(_path, peer_paths(view)))
+    return "".join(map(_path, report.paths))
 
 
 def _via(each: PeerPath) -> list[str]:
@@ -205,9 +166,9 @@ def _quoted(text: str) -> str:
     return f'"{said}"'
 
 
-def peers(view: NodeView) -> str:
+def peers(report: Report) -> str:
     """Return ``GET /status/peers``: every peer and the connections that it reports."""
-    return "".join(_peer(peer) for peer in view.membership.peers)
+    return "".join(_peer(peer) for peer in report.router.peers)
 
 
 def _peer(peer: PeerRecord) -> str:
@@ -221,37 +182,52 @@ def _peer(peer: PeerRecord) -> str:
     return "".join(lines)
 
 
-def targets(view: NodeView) -> str:
+def targets(report: Report) -> str:
     """Return ``GET /status/targets``: the configured peers, as the user wrote them."""
-    return "".join(f"{printable(target)}\n" for target in view.membership.targets)
+    return "".join(f"{printable(target)}\n" for target in report.router.targets)
 
 
-def ipam(view: NodeView) -> str | None:
+def ipam(report: Report) -> str | None:
     """Return ``GET /status/ipam``: each peer's share; None when addresses are not allocated."""
-    if view.ipam is None:
+    if not (report.ipam and report.allocator):
         return None
-    known = view.ipam.status
-    if not known.shares:
-        return f"{known.range} is not initialised yet: {known.text}\n"
-    owners = {share.peer for share in known.shares}
-    others = [
-        PeerShare(each.peer, each.nick, 0, reachable=True, is_ourself=False)
-        for each in view.membership.peers
-        if each.peer not in owners
-    ]
-    return "".join(_share(share, known) for share in (*known.shares, *others))
+    if not report.allocator.peers:
+        return f"{report.ipam.range} is not initialised yet: {report.allocator.status}\n"
+    shares = {each.name: each for each in report.allocator.peers}
+    for each in report.router.peers:
+        shares.setdefault(each.name, Share(each.name, each.nick, 0, reachable=True, self=False))
+    return "".join(_share(each, report.ipam) for each in shares.values())
 
 
-def _share(share: PeerShare, known: IpamStatus) -> str:
-    percent = 100 * share.ip_count / known.range_num_ips
-    note = ""
-    if share.is_ourself:
+def _share(share: Share, known: Ipam) -> str:
+    percent = 100 * share.num_ips / known.range_num_ips
+    note = "" if share.reachable else "- unreachable!"
+    if share.self:
         note = f"({known.active_ips} active)"
-    elif not share.reachable:
-        note = "- unreachable!"
-    who = format_peer(share.peer, printable(share.nick))
+    who = printable(share.label)
     # As in Weave Net, a line without a note ends in a space.
-    return f"{who:<37} {share.ip_count:>8} IPs ({percent:04.1f}% of total) {note}\n"
+    return f"{who:<37} {share.num_ips:>8} IPs ({percent:04.1f}% of total) {note}\n"
+
+
+def dns_entries(report: Report) -> list[DnsEntry] | None:
+    """Return the entries of both families that are not deleted; None if DNS is off."""
+    if not (dns := report.dns):
+        return None
+    living = (each for each in (*dns.entries, *(dns.entries6 or ())) if not each.tombstone)
+    return sorted(living, key=lambda each: (each.hostname.lower(), each.origin, each.container_id))
+
+
+def dns(report: Report) -> str | None:
+    """Return ``GET /status/dns``, a line for each name; None if DNS is off."""
+    if not report.dns:
+        return None
+    domain, entries = f".{report.dns.domain}", dns_entries(report) or ()
+    width = max((15, *(len(each.address) for each in entries)))
+    return "".join(
+        f"{each.hostname.removesuffix(domain):<12} {each.address:<{width}} "
+        f"{each.container_id[:_ID_SHOWN_LEN]:>12} {each.origin}\n"
+        for each in entries
+    )
 
 
 def _arrow(outbound: bool) -> str:

@@ -6,7 +6,7 @@
 The data consist of JSON's types: dict, list, str, number, bool and None. A msgspec struct is
 treated as the dict of its JSON form. Naming a field that a dict lacks is an error. In an
 :class:`OpenMap`, which models a Go map, a missing field is None instead. Any field of None is None
-too. Naming a field of a ``printable.Absent`` is an error.
+too. A struct's field that is ``UNSET`` is ``printable.ABSENT``, whose fields cannot be named.
 
 None, false, 0 and empty values are false; None has length 0. Values print as Go prints them: a list
 as ``[a b]``, a dict as the struct ``{value …}``, and an OpenMap as ``map[key:value …]``. None
@@ -28,7 +28,8 @@ from typing import Any, Final
 
 import msgspec
 
-from weftnet.api.views.printable import ABSENT, Absent, Nil, json_text, printable
+from weftnet.api.views.printable import ABSENT, Absent, json_text, printable
+from weftnet.contract.report import Rows
 
 DEPTH_MAX: Final = 50
 STEPS_MAX: Final = 1_000_000
@@ -67,17 +68,6 @@ class OpenMap(dict[str, Any]):
     """A dict in which a template gets None for a missing key, as in a Go map."""
 
 
-class Partial(dict[str, Any]):
-    """A dict that also lets a template name the missing keys in ``absent``, and gives nil for them.
-
-    Those keys do not appear when the dict is printed or encoded as JSON.
-    """
-
-    def __init__(self, fields: dict[str, Any], absent: frozenset[str]) -> None:
-        super().__init__(fields)
-        self.absent = absent
-
-
 class Titled(dict[str, Any]):
     """A dict that prints as ``title``."""
 
@@ -90,7 +80,8 @@ def fields_of(value: Any) -> Any:
     """Return a struct as a dict with the keys of its JSON, and any other value as it is."""
     if not isinstance(value, msgspec.Struct):
         return value
-    return dict(zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True))
+    fields = zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True)
+    return {key: field for key, field in fields if field is not msgspec.UNSET}
 
 
 class _Value(msgspec.Struct, frozen=True):
@@ -302,13 +293,13 @@ class _Renderer:
             return
         if isinstance(value, dict):
             value = [value[key] for key in sorted(value)]
-        elif value is not None and not isinstance(value, list | tuple | Nil):
+        elif value is not None and not isinstance(value, list | tuple | Rows):
             raise RenderError(f"range can't iterate over {printable(_shown(value))}")
         if not value:
             self._run(block.otherwise, dot)
             return
         for item in value:
-            self._run(block.body, fields_of(item))
+            self._run(block.body, item)
             self._steps_left -= 1  # Count the iteration even if the body is empty.
 
 
@@ -322,27 +313,28 @@ def _evaluate(value: _Value, dot: Any) -> Any:
     found = dot if value.literal is None else value.literal
     for name in value.path:
         found = _field(found, name)
+    found = fields_of(found)
     if value.function == "len":
         if found is None:
             return 0
         if isinstance(found, str):
             return len(found.encode())
-        if not isinstance(found, dict | list | tuple | Nil):
+        if not isinstance(found, dict | list | tuple | Rows):
             raise RenderError(f"len of type {type(found).__name__}")
         return len(found)
     return json_text(found) if value.function == "json" else found
 
 
 def _field(found: Any, name: str) -> Any:
-    if found is None:
+    fields = fields_of(found)
+    if isinstance(fields, dict) and name in fields:
+        return fields[name]
+    if found is None or isinstance(found, OpenMap):
         return None
-    if not isinstance(found, dict):
-        raise RenderError(f"can't evaluate field {name} in type {type(found).__name__}")
-    if name not in found and isinstance(found, Partial) and name in found.absent:
+    if name in getattr(found, "__struct_encode_fields__", ()):
         return ABSENT
-    if name not in found and not isinstance(found, OpenMap):
-        raise RenderError(f"can't evaluate field {name}")
-    return fields_of(found.get(name))
+    where = "" if isinstance(fields, dict) else f" in type {type(found).__name__}"
+    raise RenderError(f"can't evaluate field {name}{where}")
 
 
 def _shown(value: Any, *, literal: bool = False) -> str:
@@ -362,7 +354,7 @@ def _shown(value: Any, *, literal: bool = False) -> str:
         return f"map[{' '.join(pairs)}]"
     if isinstance(value, dict):
         return f"{{{' '.join(map(_inside, value.values()))}}}"
-    if isinstance(value, list | tuple | Nil):
+    if isinstance(value, list | tuple | Rows):
         return f"[{' '.join(map(_inside, value))}]"
     return str(value)
 

@@ -27,6 +27,8 @@ from weftnet.ipam.status import IpamStatus, IpamView
 
 #: Maximum number of unreachable address owners that each get a warning of their own.
 _OWNERS_MAX: Final = 3
+#: Maximum number of hosts that :func:`peer_warnings` lists for one code.
+_HOSTS_MAX: Final = 16
 #: The fraction of the range below which the free addresses cause a warning.
 _FREE_FRACTION_MIN: Final = 0.1
 #: The number of ring entries (tokens) that causes a warning: a tenth of what a message can hold.
@@ -66,7 +68,19 @@ def warnings(view: NodeView) -> list[NodeWarning]:
     return sorted(map(view.remedies.adapt, found), key=lambda each: order.index(each.code.severity))
 
 
-def known_hosts(view: NodeView) -> dict[str, tuple[str, str]]:
+def peer_warnings(view: NodeView, found: Iterable[NodeWarning]) -> Iterator[dict[str, str]]:
+    """Yield each host that an error or warning is about, with the code."""
+    about: dict[WarningCode, set[str]] = {}
+    for each in found:
+        if each.about and each.severity is not Severity.INFO:
+            about.setdefault(each.code, set()).update(each.about)
+    known = _known_hosts(view) if about else {}
+    for code, hosts in about.items():  # Sort the hosts, so that all nodes list the same ones.
+        for name, nick in sorted({known.get(each, ("", each)) for each in hosts})[:_HOSTS_MAX]:
+            yield {"Name": name, "NickName": nick, "Code": code}
+
+
+def _known_hosts(view: NodeView) -> dict[str, tuple[str, str]]:
     """Return the name and nickname of each present and former peer.
 
     The keys are the peer's name, its last address with port, and its IP address if no other peer
@@ -90,7 +104,7 @@ def known_hosts(view: NodeView) -> dict[str, tuple[str, str]]:
 def _without_clients(found: list[NodeWarning], view: NodeView) -> list[NodeWarning]:
     """Leave out the warnings about configured peers that are clients, and so may be off."""
     clients = set(map(str, view.clients))
-    texts = {text for text, (name, _) in known_hosts(view).items() if name in clients}
+    texts = {text for text, (name, _) in _known_hosts(view).items() if name in clients}
     return [
         each
         for each in found

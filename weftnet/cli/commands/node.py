@@ -199,8 +199,9 @@ def report(
         sys.stdout.write(text + "\n")
         return
     from weftnet.cli.render import print_paths, print_report
+    from weftnet.contract.report import from_json
 
-    (print_paths if pkt_debug else print_report)(decoded)
+    (print_paths if pkt_debug else print_report)(from_json(decoded))
 
 
 def _formatted(http_addr: str, template: str) -> str:

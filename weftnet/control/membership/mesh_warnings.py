@@ -227,7 +227,7 @@ class RecentWarnings:
             first = "check with 'weft members' on both hosts that they list each other"
         remedy = f"{first}; this warning ends {WARNING_S / 60:.0f} minutes after the last attempt"
         text, about = f"no connection with {address}: {event.reason}", (event.revoked or address,)
-        warning = NodeWarning(WarningCode.KEY_REFUSED, text, remedy, address, about)
+        warning = NodeWarning(WarningCode.KEY_REFUSED, text, remedy, address, about=about)
         others = [each for each in self._key_refusals.items() if each[0] != address]
         self._key_refusals = dict([*others, (address, (warning, now))][-_EACH_MAX:])
 
@@ -448,7 +448,7 @@ def other_prefixes(mesh: Mesh) -> Iterator[NodeWarning]:
             code = WarningCode.IPV6_PREFIX_MISMATCH
             text = f"{who} the IPv6 prefix {prefix}, but this host has {own.prefix}"
             remedy = f"give every node the same {_PREFIX_OPTION}"
-        yield NodeWarning(code, text, remedy, prefix, tuple(map(str, names)))
+        yield NodeWarning(code, text, remedy, prefix, about=tuple(map(str, names)))
 
 
 def no_relay(mesh: Mesh) -> Iterator[NodeWarning]:
