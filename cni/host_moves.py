@@ -27,9 +27,10 @@ from weftnet.containers.attachments import Attachments
 from weftnet.containers.records import Attachment, has_link, is_of_docker_driver
 from weftnet.host.addresses.isolated import Move
 from weftnet.host.addresses.reconciler import BridgeAddresses
-from weftnet.host.firewall.expressions import TCP_OR_UDP, address_type, match, payload
+from weftnet.host.firewall.expressions import TCP_OR_UDP, match, payload
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.conntrack import delete_flows
+from weftnet.linux.packet_filter.tables import ADDRESSES
 from weftnet.linux.policy_routing import replace_next_hops
 
 _DNS_PORT: Final = 53
@@ -141,7 +142,7 @@ def _resolver_tables(record: Attachment, subnet: IPv4Network, hops: _Hops) -> It
         where = {"family": family.nft, "table": name}
         hook = {"type": "nat", "hook": "output", "prio": _PRIORITY}
         yield {"add": {"table": {"family": family.nft, "name": name}}}
-        yield {"add": {"set": where | {"name": "former", "type": address_type(family)}}}
+        yield {"add": {"set": where | {"name": "former"} | ADDRESSES[family].command()}}
         if str(old) in resolvers:
             yield {"add": {"element": where | {"name": "former", "elem": [str(old)]}}}
         yield {"add": {"chain": where | {"name": "output"} | hook}}

@@ -109,8 +109,7 @@ def listings(data: bytes) -> None:
         reverse_path.is_filter(each.get("rule", {}).get("expr", []))
     leftovers.plan_nft(listing, "weave")
     leftovers.plan(text, "weave")
-    nft.fingerprint(listing)
-    nft.holds(listing, [])
+    nft.comments(listing)
     nft.elements(listing, "s")
 
 

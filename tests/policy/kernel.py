@@ -10,6 +10,7 @@ from tests.policy.wire import Station
 from tests.policy.world import ClusterFromYaml, policy
 from weftnet.base.ip import Family
 from weftnet.linux.packet_filter.nft import Command
+from weftnet.linux.packet_filter.tables import transaction
 from weftnet.policy.kernel.layout import Tables
 from weftnet.policy.knowledge.api_cache import ApiChanges
 from weftnet.policy.knowledge.pod_addresses import Attached
@@ -55,6 +56,14 @@ def transact(commands: list[Command]) -> None:
         assert done.returncode == 0, f"{done.stderr[:2000]}\n{text[:4000]}"
 
 
+def install(wanted: Tables, present: Tables | None = None) -> None:
+    """Replace the tables in the namespace of this thread, or update them from ``present``."""
+    transact(transaction(wanted.both, () if present is None else present.both))
+    for table in wanted.both:
+        for live in table.changed_sets():
+            live.commit()
+
+
 def station(pod: Pod, address: str = "") -> Station:
     """Return where a pod is, by default with its first address."""
     number = int(pod.name[1:])
@@ -92,7 +101,5 @@ class PolicyRounds:
             attached(chance.pods), ALIASES6, NODE, pod_ranges=POD_RANGES, only_pods=ONLY_PODS
         )
         tables = self._rounds.run(ApiChanges(*changes), {}, state)
-        transact(tables.replace() if self.tables is None else tables.changes(self.tables))
-        for *_, live in tables.changed_sets():
-            live.commit()
+        install(tables, self.tables)
         self._objects, self.tables = objects, tables

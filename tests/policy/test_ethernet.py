@@ -11,7 +11,7 @@ from scapy.layers.l2 import Ether
 
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
-from tests.policy.kernel import tables, transact
+from tests.policy.kernel import install, tables
 from tests.policy.wire import Probe, RealPodBridge, Station, packet
 
 PORTS = ("vethwepl0", "vethwepl1", "vethwepl2")
@@ -55,7 +55,7 @@ def test_multicast_reaches_a_pod_only_from_allowed_senders() -> None:
     """
     with RealPodBridge(PORTS) as wire:
         assert receivers(wire, group_frame(2)) == [0, 1]
-        transact(tables(spec).replace())
+        install(tables(spec))
         assert receivers(wire, group_frame(1)) == [0, 2]
         assert receivers(wire, group_frame(1, port=1)) == [2]
         assert receivers(wire, group_frame(2)) == [1]
@@ -70,7 +70,7 @@ def test_multicast_reaches_a_pod_only_from_allowed_senders() -> None:
 @in_new_netns
 def test_denied_multicast_is_counted(audit: bool, counter: str) -> None:
     with RealPodBridge(PORTS) as wire:
-        transact(tables("podSelector: {matchLabels: {pod: p0}}", audit=audit).replace())
+        install(tables("podSelector: {matchLabels: {pod: p0}}", audit=audit))
         assert (0 in receivers(wire, group_frame(1))) is audit
         assert (0 in receivers(wire, plain(1, b"\x86\xdd"))) is audit
         # unicast that the bridge floods is not meant for this pod
@@ -82,7 +82,7 @@ def test_denied_multicast_is_counted(audit: bool, counter: str) -> None:
 @in_new_netns
 def test_only_arp_and_ipv4_lead_from_a_pod_under_a_policy_to_its_host() -> None:
     with RealPodBridge(PORTS) as wire:
-        transact(tables("podSelector: {matchLabels: {pod: p0}}\npolicyTypes: [Egress]").replace())
+        install(tables("podSelector: {matchLabels: {pod: p0}}\npolicyTypes: [Egress]"))
         port = bytes.fromhex(sh(f"ip -br link show {PORTS[0]}").split()[2].replace(":", ""))
         with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as host:
             host.bind(("weave", 3))
@@ -106,11 +106,11 @@ def test_only_arp_and_ipv4_lead_from_a_pod_under_a_policy_to_its_host() -> None:
 def test_multicast_egress() -> None:
     spec = "podSelector: {matchLabels: {pod: p0}}\npolicyTypes: [Egress]"
     with RealPodBridge(PORTS) as wire:
-        transact(tables(spec).replace())
+        install(tables(spec))
         assert receivers(wire, group_frame(0)) == []
         assert receivers(wire, group_frame(1)) == [0, 2]
         block = "{ipBlock: {cidr: 239.0.0.0/8}}"
-        transact(tables(f"{spec}\negress: [{{to: [{block}]}}]").replace())
+        install(tables(f"{spec}\negress: [{{to: [{block}]}}]"))
         assert receivers(wire, group_frame(0)) == [1, 2]
         assert receivers(wire, group_frame(0, target="224.0.0.251")) == []
 
@@ -130,7 +130,7 @@ def test_igmp_passes_so_that_a_querier_learns_the_groups_of_isolated_pods() -> N
     routable = bytes(Ether(report[:14]) / IP(src="10.32.0.1", dst=GROUP, proto=2) / bytes(16))
     spec = "podSelector: {matchLabels: {pod: p0}}\npolicyTypes: [Ingress, Egress]"
     with RealPodBridge(PORTS) as wire:
-        transact(tables(spec).replace())
+        install(tables(spec))
         assert receivers(wire, (PORTS[2], query)) == [0, 1]
         assert receivers(wire, (PORTS[0], report)) == [1, 2]
         assert receivers(wire, (PORTS[0], routable)) == []
@@ -143,7 +143,7 @@ def test_pods_under_a_policy_exchange_only_arp_and_ipv4(types: str) -> None:
     with RealPodBridge(PORTS) as wire:
         assert receivers(wire, plain(0, ipv6)) == [1, 2]
         spec = f"podSelector: {{matchLabels: {{pod: p0}}}}\npolicyTypes: {types}"
-        transact(tables(spec).replace())
+        install(tables(spec))
         for kind in (ipv6, tagged, b"\x12\x34"):
             assert receivers(wire, plain(0, kind)) == []
             assert receivers(wire, plain(1, kind)) == [2]
@@ -156,11 +156,11 @@ def test_pods_under_a_policy_exchange_only_arp_and_ipv4(types: str) -> None:
 def test_nothing_passes_unfiltered_without_br_netfilter() -> None:
     everything = "podSelector: {matchLabels: {pod: p0}}\ningress: [{}]"
     with RealPodBridge(PORTS) as wire:
-        transact(tables(everything, filtered=False).replace())
+        install(tables(everything, filtered=False))
         assert receivers(wire, group_frame(1)) == [2]
         assert receivers(wire, group_frame(0)) == []
         assert receivers(wire, plain(1, b"\x08\x06")) == [0, 2]
-        transact(tables(everything).changes(tables(everything, filtered=False)))
+        install(tables(everything), tables(everything, filtered=False))
         assert receivers(wire, group_frame(1)) == [0, 2]
 
 
@@ -187,7 +187,7 @@ def test_packets_that_the_host_sends_for_pods_are_filtered() -> None:
             return any(each.endswith(sent[12:]) for each in wire.exchange([])[target.port])
 
         wire.know(pods)
-        transact(tables(spec).replace())
+        install(tables(spec))
         for isolated in pods[:2]:
             for ends in ((stranger, isolated), (isolated, pods[2])):
                 assert [passes(*ends, port) for port in (80, 81)] == [True, False]
@@ -198,10 +198,10 @@ def test_packets_that_the_host_sends_for_pods_are_filtered() -> None:
 @in_new_netns
 def test_without_policies_there_are_no_tables() -> None:
     assert tables("").is_empty
-    transact(tables("").replace())
+    install(tables(""))
     isolated = tables("podSelector: {}")
-    transact(isolated.changes(tables("")))
+    install(isolated, tables(""))
     with RealPodBridge(PORTS) as wire:
         assert receivers(wire, group_frame(1)) == []
-        transact(tables("").changes(isolated))
+        install(tables(""), isolated)
         assert receivers(wire, group_frame(1)) == [0, 2]

@@ -13,7 +13,7 @@ import pytest
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.chance import both, mapped
-from tests.policy.kernel import DUAL, V4, V6, attached, station, transact
+from tests.policy.kernel import DUAL, V4, V6, attached, install, station
 from tests.policy.wire import (
     HOST_MAC,
     ICMPV6,
@@ -27,6 +27,7 @@ from tests.policy.wire import (
 from tests.policy.world import ClusterFromYaml, cluster_policy, policy
 from weftnet.base.ip import Family
 from weftnet.linux.packet_filter.packet_log import NflogSocket, decode_packets
+from weftnet.linux.packet_filter.tables import transaction
 from weftnet.policy.kernel.chains import LOG_GROUP
 from weftnet.policy.kernel.layout import Tables
 from weftnet.policy.knowledge.api_cache import ApiChanges
@@ -140,11 +141,11 @@ def test_a_denied_pod_gets_through_with_no_other_address() -> None:
         assert all(net.passes((1, 0), *each) for each in (*ends, *spoofed, (P1, ADDED)))
         assert net.passes((1, EVERYBODY), LINK_LOCAL, "ff02::1")
         for text, closed in ((NOT_TO_PODS, spoofed), (NOT_FROM_PODS, [(P1, ADDED)])):
-            transact(tables(text).replace())
+            install(tables(text))
             assert net.passes((1, 0), P1, P0, UDP, udp(81))
             assert [each for each in (*ends, *closed) if net.passes((1, 0), *each)] == []
             assert not net.passes((1, EVERYBODY), LINK_LOCAL, "ff02::1")
-        transact(tables(NOT_FROM_PODS, audit=True).replace())
+        install(tables(NOT_FROM_PODS, audit=True))
         assert all(net.passes((1, 0), *each) for each in (*ends, *spoofed))
 
 
@@ -165,7 +166,7 @@ def test_between_a_pod_and_its_host_only_its_own_address_passes() -> None:
         )
         assert all(net.passes((0, HOST), *each) for each in ends)
         assert is_routed(ADDED)
-        transact(tables(ISOLATED).replace())
+        install(tables(ISOLATED))
         assert [each for each in ends if net.passes((0, HOST), *each)] == ends[:1]
         assert [is_routed(P0), is_routed(ADDED)] == [True, False]
 
@@ -193,7 +194,7 @@ def test_extension_headers_and_fragments_hide_no_port(text: str) -> None:
     inner = fragments(OPTIONS, extension(UDP) + udp(80, 64), 8)
     nested = [one for at, each in enumerate(inner) for one in fragments(FRAGMENT, each, 0, at + 2)]
     with link() as net:
-        transact(tables(text).replace())
+        install(tables(text))
         for port, is_allowed in ((81, True), (80, False)):
             found = {
                 name: net.passes((1, 0), P1, P0, *one) for name, one in disguises(port).items()
@@ -206,7 +207,7 @@ def test_extension_headers_and_fragments_hide_no_port(text: str) -> None:
 @in_new_netns
 def test_a_denial_is_logged_with_the_port_behind_extension_headers() -> None:
     with link() as net, NflogSocket(LOG_GROUP) as log:
-        transact(tables(ISOLATED).replace())
+        install(tables(ISOLATED))
         assert not net.passes((1, 0), P1, P0, OPTIONS, extension(UDP, 9) + udp(80))
         assert not net.passes((0, 1), P0, P1, ICMPV6, bytes([128]) + bytes(7))
         found = [packet for datagram in log.take()[0] for packet in decode_packets(datagram)]
@@ -223,7 +224,7 @@ def test_isolated_pods_have_neighbour_discovery_and_mld_but_no_other_icmp() -> N
 
     report = bytes([ICMPV6, 0, 5, 2, 0, 0, 1, 0]) + icmp(143)
     with link() as net:
-        transact(tables(policy("podSelector: {}\npolicyTypes: [Ingress, Egress]")).replace())
+        install(tables(policy("podSelector: {}\npolicyTypes: [Ingress, Egress]")))
         for source in (P1, LINK_LOCAL):
             kinds = (128, *range(133, 138))
             found = [k for k in kinds if net.passes((1, 0), source, P0, ICMPV6, icmp(k), hops=255)]
@@ -238,11 +239,7 @@ def test_isolated_pods_have_neighbour_discovery_and_mld_but_no_other_icmp() -> N
 @in_new_netns
 def test_multicast_reaches_a_pod_only_from_allowed_senders() -> None:
     with link() as net:
-        transact(
-            tables(
-                policy(f"{selecting('p0')}\ningress: [{{from: [{{{selecting('p1')}}}]}}]")
-            ).replace()
-        )
+        install(tables(policy(f"{selecting('p0')}\ningress: [{{from: [{{{selecting('p1')}}}]}}]")))
         for group in ("ff05::3", "ff02::1"):
             assert net.passes((1, EVERYBODY), P1, group)
             assert not net.passes((2, EVERYBODY), P2, group)
@@ -271,7 +268,7 @@ def test_a_family_is_closed_if_a_pod_lacks_it_or_it_bypasses_the_filter() -> Non
             (tables(everybody, V6), V6),
             (tables(OPEN, filtered=()), ()),
         ):
-            transact(wanted.changes(present))
+            install(wanted, present)
             present = wanted
             assert [open_families(direction) for direction in ((0, 1), (1, 0), (1, 2))] == [
                 families,
@@ -288,7 +285,7 @@ def test_pods_without_ipv6_get_no_rule_for_it() -> None:
             "{ipBlock: {cidr: 10.0.0.0/8}}, {ipBlock: {cidr: '::/0'}}",
         )
     )
-    commands = tables(dual, V4, V4, V4).replace()
-    assert len(commands) == len(tables(ipv4, V4, V4, V4).replace())
+    commands = transaction(tables(dual, V4, V4, V4).both)
+    assert len(commands) == len(transaction(tables(ipv4, V4, V4, V4).both))
     assert "ip6" not in str(commands)
     assert "ipv6" not in str(commands)

@@ -9,12 +9,12 @@ from __future__ import annotations
 import json
 import os
 import random
-import subprocess
 from collections import Counter
 
 import pytest
 from msgspec.structs import replace
 
+from tests.host.firewall.tables import content
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.chance import (
@@ -37,12 +37,11 @@ from tests.policy.kernel import (
     ROUTER,
     STEPS,
     PolicyRounds,
+    install,
     station,
-    transact,
 )
 from tests.policy.wire import HOST, WORLD, Probe, RealPodBridge, Station
 from weftnet.base.ip import Family
-from weftnet.linux.packet_filter import nft
 from weftnet.policy.kernel import matches
 from weftnet.policy.kernel.chains import LOGGED_SET
 from weftnet.policy.kernel.layout import BRIDGED, NAME, ROUTED
@@ -59,9 +58,7 @@ RESTART = 3
 
 def listing(family: str) -> tuple[list[str], dict[str, list[str]]]:
     """Return the objects of a table, and its rules by chain in their order."""
-    argv = ["nft", "-j", "list", "table", family, NAME]
-    text = subprocess.run(argv, capture_output=True, text=True, check=True).stdout
-    found = json.loads(nft.fingerprint(json.loads(text)["nftables"]) or "")
+    found = content(family, NAME)
     found = [
         each for each in found if not each.get("set", {}).get("name", "").startswith(LOGGED_SET)
     ]
@@ -164,7 +161,7 @@ def test_random_policies_do_what_the_evaluator_says() -> None:
                 counts.update(zip(families, arrived, strict=True))
             if not control.tables.is_empty:
                 changed = [listing(family) for family in (ROUTED, BRIDGED)]
-                transact(control.tables.replace())
+                install(control.tables)
                 assert changed == [listing(family) for family in (ROUTED, BRIDGED)], first
     for family in Family:
         allowed, denied = counts[family, True], counts[family, False]

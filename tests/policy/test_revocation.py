@@ -26,7 +26,8 @@ from tests.policy.wire import Probe, RealPodBridge, Station, packet
 from tests.policy.world import ClusterFromYaml, cluster_policy, policy
 from tests.waiting import until
 from weftnet.base.ip import Family
-from weftnet.host.firewall.ruleset import HostRules, replace_table
+from weftnet.host.firewall.ruleset import HostRules
+from weftnet.host.firewall.ruleset import table as host_table
 from weftnet.linux.netns import Netns
 from weftnet.linux.packet_filter.revoked_flows import Changes
 from weftnet.policy.kernel.selection import LocalPod
@@ -150,7 +151,7 @@ class Pods:
             sandbox.run("sh", "-c", f"{commands}; ip route add default via {HOST}")
             sandbox.run("ip", "addr", "add", f"{mapped(address)}/64", "dev", "eth0", "nodad")
         for family in Family:
-            transact(replace_table(HostRules(has_prefix=True, revoked_flows=True), family))
+            transact(host_table(HostRules(has_prefix=True, revoked_flows=True), family).replace())
 
     def open_netns(self, address: str) -> Netns:
         return Netns.open(
@@ -345,7 +346,7 @@ def test_connections_that_conntrack_has_missed(family: Family, first_sender: str
         listener = pods.listen(socket.AF_INET6)
         allowed, denied = ([pods.connect(at, target, listener), datagrams(at)] for at in (C, A))
         assert all(works(*each) for each in denied)
-        transact(replace_table(HostRules(has_prefix=True, revoked_flows=True), family))
+        transact(host_table(HostRules(has_prefix=True, revoked_flows=True), family).replace())
         for ends in (*allowed, *denied) if first_sender != "nobody" else ():
             assert works(*ends[:: 1 if first_sender == "client" else -1])
         anyio.run(Revoker(Enforced(text, (B,)), pods.open_netns).sweep_after_lapse)
@@ -364,7 +365,7 @@ def test_without_the_sockets_the_ports_tell_the_server() -> None:
         sh("nft flush ruleset")
         listener = pods.listen()
         allowed, denied = (pods.connect(each, B, listener)[::-1] for each in (C, A))
-        transact(replace_table(HostRules(revoked_flows=True)))
+        transact(host_table(HostRules(revoked_flows=True)).replace())
         assert works(*allowed)
         assert works(*denied)
         anyio.run(Revoker(Enforced(ONLY_C_TO_B, (B,)), lambda _: None).sweep_after_lapse)
@@ -388,7 +389,7 @@ def test_other_protocols_end(protocol: str) -> None:
         wire.know(stations)
         for state in ("closed", "cookie_wait"):  # nobody answers the INIT
             sh(f"sysctl -qw net.netfilter.nf_conntrack_sctp_timeout_{state}=300")
-        transact(replace_table(HostRules(revoked_flows=True)))
+        transact(host_table(HostRules(revoked_flows=True)).replace())
 
         def senders() -> list[str]:
             # a new bridge also sends IGMP reports

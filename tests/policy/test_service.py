@@ -22,8 +22,8 @@ from weftnet.base.errors import NftError
 from weftnet.base.reconciler import failing_tasks
 from weftnet.kube_api.reflector import Reflector
 from weftnet.linux.packet_filter import nft
+from weftnet.linux.packet_filter.table_watch import TableWatch
 from weftnet.policy import service as module
-from weftnet.policy.kernel import enforcer
 from weftnet.policy.kernel.compiler import Compiler
 from weftnet.policy.kernel.pod_index import PodIndex
 from weftnet.policy.knowledge import saver, snapshot
@@ -481,9 +481,11 @@ async def test_a_flush_is_repaired_after_the_watch_has_failed() -> None:
             node.policy("p", podSelector={})
             await until(lambda: "to itself" in ruleset(), "it is isolated")
             with pytest.MonkeyPatch.context() as patch:
-                patch.setattr(enforcer, "_is_ours", fail)
+                patch.setattr(TableWatch, "poll", fail)
                 sh("nft flush ruleset")
-                await until(lambda: "watch the rules of network policy" in failing_tasks(), "fails")
+                await until(
+                    lambda: "restore the rules of network policy" in failing_tasks(), "fails"
+                )
             await until(lambda: "to itself" in ruleset(), "the rules are back")
 
 

@@ -151,10 +151,10 @@ def test_the_largest_namespaces_give_way_when_the_node_is_full(monkeypatch) -> N
 def test_a_remote_pod_changes_only_elements() -> None:
     rounds = enforce([policy("p", [(app(1), WEB), (app(2), port(1))])], [pod(0)], [pod(2)])
     tables, (one,) = rounds.tables, pod(1).addresses
-    for *_, live in tables.changed_sets():
+    for live in (one for each in tables.both for one in each.changed_sets()):
         live.commit()
     host = HostState((Attached("x/p0", pod(0).addresses, "x/p0"),), rounds.rules.aliases)
     assert rounds.run(ApiChanges({"x/p1": KnownPod(pod(1))}), {}, host) is tables
-    changes = [(family, live.added, live.deleted) for family, *_, live in tables.changed_sets()]
-    assert changes == [(each.family, {one}, set()) for each in tables.both]
+    for table in tables.both:
+        assert [(live.added, live.deleted) for live in table.changed_sets()] == [({one}, set())]
     assert rounds.changed == {one}

@@ -34,7 +34,7 @@ from weftnet.docker.endpoints import is_endpoint
 from weftnet.host.files import HostFiles
 from weftnet.host.firewall.ruleset import dns_table_name
 from weftnet.linux.interface_names import HOST_PREFIX
-from weftnet.linux.packet_filter.redirect import delete_tables
+from weftnet.linux.packet_filter.table_watch import delete_tables
 from weftnet.mesh.gossip.dns_wire import NUMBERS
 from weftnet.nameserver.channel import HasPath
 from weftnet.nameserver.domain import Domain

@@ -14,7 +14,7 @@ from weftnet.base.ip import Family
 from weftnet.base.threads import run_in_thread
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.doctor.check import FAIL, OK, WARN, Check, either
-from weftnet.host.firewall import advertisements, bridge_table, direct_access, ruleset
+from weftnet.host.firewall import advertisements, direct_access, ruleset
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.joined_bridges import OUR_END, THEIR_END
 from weftnet.host.lans.bridge_ports import BridgePort, BridgePorts, Role
@@ -91,7 +91,7 @@ async def _advertisements(bridge: str, ports: BridgePorts) -> list[Check]:
     """Check whether containers can change routes of this host by router advertisements."""
     listing: nft.Listing | None = None
     if nft.have_nft():
-        listing = await nft.list_table(bridge_table.FAMILY, ruleset.table_name(bridge))
+        listing = await nft.list_table(ruleset.BRIDGE, ruleset.table_name(bridge))
     filtered = any(chain == advertisements.TO_HOST for chain, _ in nft.comments(listing))
     own = [bridge, *ports.stacked.values()]
     accepting = _accepting(own)

@@ -43,10 +43,10 @@ from weftnet.linux.packet_filter.redirect import (
     ALIAS_PORT,
     EXEMPT_MARK,
     Redirect,
-    delete_tables,
     drop_output,
     redirect_output,
 )
+from weftnet.linux.packet_filter.table_watch import delete_tables
 from weftnet.mesh.gossip.dns_wire import Name
 from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.forwarder import PORT

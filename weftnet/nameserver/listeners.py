@@ -31,7 +31,8 @@ from weftnet.host.firewall.ruleset import dns_table_name
 from weftnet.linux.listeners import is_held_by, udp_listeners
 from weftnet.linux.packet_filter.conntrack import delete_translated_flows
 from weftnet.linux.packet_filter.nft_events import NftEvents
-from weftnet.linux.packet_filter.redirect import Redirect, RewriteTables, delete_tables
+from weftnet.linux.packet_filter.redirect import Redirect, RewriteTables
+from weftnet.linux.packet_filter.table_watch import delete_tables
 from weftnet.nameserver.clients import Clients
 from weftnet.nameserver.forwarder import PORT, DnsForwarder
 from weftnet.nameserver.responder import Responder

@@ -1,15 +1,50 @@
-"""Builder of the nftables table of the bridge family, as a node installs it."""
+"""Builders of a node's nftables tables, and readers of what the kernel has made of them."""
 
 from __future__ import annotations
 
-from weftnet.host.firewall import bridge_table, network_sets
+import json
+from typing import Any
+
+from tests.host.netns_host import sh
+from weftnet.host.firewall.layout import Layout
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter.nft import Command
+from weftnet.linux.packet_filter.tables import Table
+
+
+def bridge_table(rules: HostRules) -> Table:
+    """Return the table of the family bridge."""
+    return Layout(()).tables(rules)[0]
 
 
 def filled_table(rules: HostRules) -> list[Command]:
-    """Return the transaction that replaces the table, with the elements of its sets."""
-    inputs = rules.isolation, rules.anycast, rules.host_addresses, rules.ports
-    elements = network_sets.Contents().elements(*inputs, port_security=rules.port_security)
-    filling = network_sets.fill_sets(bridge_table.FAMILY, rules.table, elements)
-    return bridge_table.replace_table(rules) + filling
+    """Return the transaction that replaces the table of the family bridge."""
+    return bridge_table(rules).replace()
+
+
+def comments_of(table: Table) -> list[tuple[str, str]]:
+    """Return the chain and the comment of each rule."""
+    return [(name, rule["comment"]) for name, each in table.chains.items() for rule in each.rules]
+
+
+def content(family: str, name: str = "weave") -> list[Any]:
+    """List a table without its history: handles, counts, order and dynamic elements."""
+
+    def place(entry: dict[str, Any]) -> tuple[str, str]:
+        ((kind, part),) = entry.items()
+        return kind, part.get("chain") or part.get("name", "")
+
+    listed = json.loads(sh(f"nft -j list table {family} {name}"))["nftables"]
+    return sorted(_plain(listed), key=place)
+
+
+def _plain(value: Any) -> Any:
+    if isinstance(value, list):
+        return list(map(_plain, value))
+    if not isinstance(value, dict):
+        return value
+    volatile = {"handle", "packets", "bytes", "count"} | ({"elem"} if "timeout" in value else set())
+    plain = {key: _plain(each) for key, each in value.items() if key not in volatile}
+    if isinstance(plain.get("elem"), list):
+        plain["elem"].sort(key=json.dumps)
+    return plain

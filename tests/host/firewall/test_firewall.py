@@ -10,6 +10,7 @@ import pytest
 
 from tests.host.exposing import filter_problems
 from tests.host.firewall.programs import watched
+from tests.host.firewall.tables import comments_of
 from tests.host.netns_host import in_netns, rule_comments, sh
 from tests.host.netns_host import ruleset as text
 from tests.waiting import until
@@ -48,11 +49,11 @@ async def test_the_kernel_accepts_every_rule() -> None:
         FULL,
         HostRules(strict=frozenset(Family), expect_npc=True, no_masq_local=True),
     ):
-        commands = ruleset.replace_table(rules)
-        await nft.transact(commands)
+        table = ruleset.table(rules)
+        await nft.transact(table.replace())
         listing = await nft.list_table("ip", "weave")
-        assert nft.comments(listing) == nft.wanted_comments(commands)
-    await nft.transact(ruleset.replace_table(FULL))
+        assert nft.comments(listing) == comments_of(table)
+    await nft.transact(ruleset.table(FULL).replace())
     found = await nft.list_table("ip", "weave")
     assert nft.elements(found, ruleset.PLAIN_SET) == ["10.2.0.1"]
 
@@ -64,12 +65,12 @@ async def test_the_kernel_accepts_every_rule_for_ipv6() -> None:
     rules = replace(
         FULL, exposed=(*FULL.exposed, mapped), other_routers=routers, revoked_flows=True
     )
-    commands = ruleset.replace_table(rules, Family.IPV6)
-    await nft.transact(commands)
-    assert nft.holds(await nft.list_table("ip6", "weave"), commands)
+    table = ruleset.table(rules, Family.IPV6)
+    await nft.transact(table.replace())
+    assert nft.comments(await nft.list_table("ip6", "weave")) == comments_of(table)
     assert "2001:db8::7 . 7001" in text()
     # a network without IPv6 does not need the kernel's NAT for it
-    await nft.transact(ruleset.replace_table(HostRules(exposed=EXPOSED), Family.IPV6))
+    await nft.transact(ruleset.table(HostRules(exposed=EXPOSED), Family.IPV6).replace())
     assert "type nat" not in text()
 
 
@@ -86,7 +87,7 @@ async def test_applying_the_same_rules_changes_nothing() -> None:
 @pytest.mark.slow
 @in_netns
 async def test_damage_right_after_the_installation_is_repaired() -> None:
-    """The damage comes before the firewall has read its own table back."""
+    """The damage comes before the firewall has read the notifications of its own transaction."""
     rules = HostRules(exposed=FULL.exposed, joined=("lan",))
     firewall, transact = Firewall(rules), nft.transact
     await firewall.reconcile()
@@ -171,6 +172,23 @@ async def test_damage_before_the_watch_began_is_repaired() -> None:
     sh("nft flush chain ip weave input")
     assert await firewall.reconcile() is True
     assert text() == before
+
+
+@pytest.mark.slow
+@in_netns
+async def test_lost_notifications_cause_a_repair_only_after_damage() -> None:
+    """A large ruleset of another program overflows the socket."""
+    load = (
+        "(echo add table ip big; echo add chain ip big c;"
+        " seq -f 'add rule ip big c mark %g drop' 20000; echo {}) | nft -f -"
+    )
+    firewall = Firewall(FULL)
+    await firewall.reconcile()
+    before = sh("nft list table ip weave")
+    for last, is_damage in (("", False), ("flush chain ip weave input", True), ("", False)):
+        sh(load.format(last) + "; nft delete table ip big")
+        assert await firewall.reconcile() is is_damage
+        assert sh("nft list table ip weave") == before
 
 
 @in_netns
@@ -262,7 +280,7 @@ async def test_a_refused_transaction_changes_nothing() -> None:
     before = text()
     bad: Command = {"add": {"rule": {"family": "ip", "table": "none", "chain": "x"}}}
     with pytest.raises(NftError):
-        await nft.transact([*ruleset.replace_table(HostRules()), bad])
+        await nft.transact([*ruleset.table(HostRules()).replace(), bad])
     assert text() == before
 
 

@@ -6,7 +6,6 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from ipaddress import IPv4Address, IPv4Interface, IPv4Network
-from itertools import chain
 
 import anyio
 import pytest
@@ -17,12 +16,14 @@ from tests.host.netns_host import in_netns, rule_comments, ruleset, sh
 from weftnet.base.errors import NftError
 from weftnet.contract.networks import NamedNetwork
 from weftnet.contract.warnings import WarningCode
-from weftnet.host.firewall.firewall import Firewall, desired_tables
+from weftnet.host.firewall.firewall import Firewall
+from weftnet.host.firewall.layout import Layout
 from weftnet.host.firewall.ports import Port, Published
 from weftnet.host.firewall.ruleset import Exposed, HostRules
 from weftnet.host.service import HostService, HostSettings
 from weftnet.linux.packet_filter import nft, nft_parts
 from weftnet.linux.packet_filter.nft_parts import Part
+from weftnet.linux.packet_filter.tables import transaction
 
 EXPOSED = HostRules(exposed=(Exposed(IPv4Interface("10.32.0.1/12")),))
 OPEN = Port("02:00:00:00:00:01", (IPv4Interface("10.32.0.9/12"),))
@@ -44,7 +45,7 @@ def warned(host: HostService, code: WarningCode = WarningCode.NFTABLES_PART_MISS
 
 
 def test_the_usual_rules_need_no_fib() -> None:
-    needed = nft_parts.needed(chain(*desired_tables(EXPOSED).values()))
+    needed = nft_parts.needed(transaction(Layout().tables(EXPOSED)))
     tables = {Part.IPV4, Part.IPV6, Part.BRIDGE}
     assert needed == tables | {Part.CT, Part.NAT, Part.MASQ, Part.COUNTER}
 

@@ -11,16 +11,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tests.host.netns_host import in_netns
+from tests.host.firewall.tables import content
+from tests.host.netns_host import in_netns, sh
 from weftnet.base.address_plan import parse_plan
 from weftnet.contract.networks import NamedNetwork
 from weftnet.host.firewall import network_sets
-from weftnet.host.firewall.firewall import TABLE_FAMILIES, Firewall, desired_tables
+from weftnet.host.firewall.firewall import Firewall
+from weftnet.host.firewall.layout import Layout
 from weftnet.host.firewall.network_spans import Isolation, merged, solicited, without
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft
-from weftnet.linux.packet_filter.nft_elements import ElementWriter
 
 PLAN, RANGE = parse_plan("fd00:32::/56"), IPv4Network("10.32.0.0/12")
 SUBNETS = list(RANGE.subnets(new_prefix=24))
@@ -66,9 +67,10 @@ def test_solicited_node_groups_wrap_around():
 
 def test_the_rules_do_not_depend_on_the_networks():
     chance = random.Random(1)
-    assert desired_tables(some_rules(chance, 2)) == desired_tables(some_rules(chance, 2000))
+    few, many = (Layout().tables(some_rules(chance, count)) for count in (2, 2000))
+    assert [each.chains for each in few] == [each.chains for each in many]
     only_open = Isolation.of(PLAN, RANGE, (), [NamedNetwork("old", SUBNETS[1], isolated=False)])
-    assert "named" not in str(desired_tables(HostRules(isolation=only_open)))
+    assert "named" not in str(Layout().tables(HostRules(isolation=only_open)))
 
 
 @pytest.mark.slow
@@ -76,21 +78,32 @@ def test_the_rules_do_not_depend_on_the_networks():
 async def test_changes_by_netlink_leave_what_nft_would():
     chance, firewall = random.Random(1), Firewall(HostRules())
     await firewall.apply(some_rules(chance, 3))
-    with ElementWriter() as firewall.writer:
-        with mock.patch.object(nft, "transact", side_effect=AssertionError):
-            for _ in range(30):
-                await firewall.apply(rules := some_rules(chance, 3))
+    with mock.patch.object(nft, "transact", side_effect=AssertionError):
+        for _ in range(30):
+            await firewall.apply(rules := some_rules(chance, 3))
+    assert not await firewall.reconcile()
+    written = [content(each) for each in ("bridge", "ip", "ip6")]
+    await Firewall(rules).reconcile()
+    assert written == [content(each) for each in ("bridge", "ip", "ip6")]
+
+
+@pytest.mark.slow
+@in_netns
+async def test_changes_by_nft_leave_what_a_new_table_would_have():
+    chance, firewall = random.Random(1), Firewall(HostRules())
+    await firewall.apply(rules := some_rules(chance, 3))
+    handle = sh("nft -a list table bridge weave").splitlines()[0]
+    for each in (some_rules(chance, 300), rules, replace(rules, isolation=None), rules):
+        await firewall.apply(each)
         assert not await firewall.reconcile()
-        written = network_sets.read("weave", rules.isolation, TABLE_FAMILIES)
-        await Firewall(rules).reconcile()
-        assert written == network_sets.read("weave", rules.isolation, TABLE_FAMILIES)
-        for each in (some_rules(chance, 200), replace(rules, isolation=None), rules):
-            await firewall.apply(each)
-            assert not await firewall.reconcile()
+    assert sh("nft -a list table bridge weave").splitlines()[0] == handle
+    updated = [content(each) for each in ("bridge", "ip", "ip6")]
+    await Firewall(rules).reconcile()
+    assert updated == [content(each) for each in ("bridge", "ip", "ip6")]
 
 
 def elements_of(contents: network_sets.Contents, rules: HostRules):
-    return contents.elements(rules.isolation, rules.anycast, rules.host_addresses, rules.ports)
+    return {place: each for place, each in contents.elements(rules).items() if each}
 
 
 def test_reused_elements_equal_new_ones_when_only_the_networks_change():

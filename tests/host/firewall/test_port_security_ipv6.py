@@ -8,7 +8,7 @@ from ipaddress import IPv4Interface, IPv6Address, IPv6Interface
 
 import anyio
 
-from tests.host.firewall.tables import filled_table
+from tests.host.firewall.tables import bridge_table, comments_of
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.wire import RealPodBridge
@@ -131,9 +131,9 @@ def passing(wire: RealPodBridge, tags: str = "") -> set[str]:
 
 def apply(rules: HostRules) -> None:
     async def run() -> None:
-        commands = filled_table(rules)
-        await nft.transact(commands)
-        assert nft.holds(await nft.list_table("bridge", "weave"), commands)
+        table = bridge_table(rules)
+        await nft.transact(table.replace())
+        assert nft.comments(await nft.list_table("bridge", "weave")) == comments_of(table)
 
     anyio.run(run)
 

@@ -10,17 +10,19 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.host.firewall.tables import filled_table
+from tests.host.firewall.tables import content, filled_table
 from tests.host.netns_host import in_netns, sh
+from tests.native.namespace import in_new_netns
+from tests.policy.kernel import transact
 from weftnet.base.address_plan import IPV4_ONLY
 from weftnet.contract.networks import NamedNetwork
-from weftnet.host.firewall import bridge_table
+from weftnet.host.firewall import drops
 from weftnet.host.firewall.firewall import Firewall
+from weftnet.host.firewall.layout import Layout
 from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux.packet_filter import nft
-from weftnet.linux.packet_filter.nft_elements import ElementWriter
 from weftnet.linux.packet_filter.packet_queue import NfqueueSocket, Verdict
 
 SECURED = HostRules(port_security=True, has_prefix=True)
@@ -47,14 +49,17 @@ def in_ipv4(*numbers):
     return HostRules(port_security=True, ports=ports)
 
 
-async def installed():
-    """Return the table's content by chain, since the kernel lists chains as they were added."""
+@in_new_netns
+def _installed(rules, found):
+    transact(filled_table(rules))
+    found += content("bridge")
 
-    def place(entry):
-        ((kind, part),) = entry.items()
-        return kind, part.get("chain") or part.get("name", "")
 
-    return nft.fingerprint(sorted(await nft.list_table("bridge", "weave"), key=place))
+def fresh(rules):
+    """Return the content of a new table for these rules, which another namespace gets."""
+    _installed(rules, found := [])
+    assert found
+    return found
 
 
 @in_netns
@@ -82,9 +87,8 @@ async def test_each_update_leaves_what_a_new_table_would_have():
     for numbers in ((), (11,), (11, 12), (12, 21), (12, 21, 22), (13, 31), (13,), ()):
         await firewall.apply(rules := with_ports(*numbers))
         assert not await firewall.reconcile()
-        updated = await installed()
-        await nft.transact(filled_table(rules))
-        assert updated == await installed()
+        updated = content("bridge")
+        assert updated == fresh(rules)
 
 
 @pytest.mark.slow
@@ -92,7 +96,7 @@ async def test_each_update_leaves_what_a_new_table_would_have():
 async def test_an_update_hides_no_change_of_another_program():
     firewall = Firewall(SECURED)
     await firewall.apply(with_ports(11))
-    wanted = await installed()
+    wanted = content("bridge")
     for change in (
         "delete table bridge weave",
         "add table bridge weave { flags dormant; }",
@@ -103,7 +107,7 @@ async def test_an_update_hides_no_change_of_another_program():
         sh(f"nft '{change}'")
         await firewall.apply(with_ports(11))
         await firewall.reconcile()
-        assert await installed() == wanted, change
+        assert content("bridge") == wanted, change
         assert "dormant" not in sh("nft list table bridge weave")
 
 
@@ -112,24 +116,46 @@ async def test_an_update_hides_no_change_of_another_program():
 async def test_secured_ports_come_and_go_without_nft():
     firewall = Firewall(in_ipv4())
     await firewall.apply(in_ipv4())
-    with ElementWriter() as firewall.writer, patch.object(nft, "_run", wraps=nft._run) as runs:
+    with patch.object(nft, "_run", wraps=nft._run) as runs:
         for numbers in ((11,), (10, 11, 12), (10, 12), (13,), (), (14,)):
             runs.reset_mock()
             await firewall.apply(rules := in_ipv4(*numbers))
             runs.assert_not_called()
             assert not await firewall.reconcile()
-            runs.assert_called()
-            updated = await installed()
-            await nft.transact(filled_table(rules))
-            assert updated == await installed()
+            updated = content("bridge")
+            assert updated == fresh(rules)
         for change in ("flush set bridge weave secured", "add element bridge weave secured { p }"):
             sh(f"nft '{change}'")
             assert await firewall.reconcile()
-            assert await installed() == updated
+            assert content("bridge") == updated
+
+
+@in_netns
+async def test_containers_of_several_subnets_come_and_go_without_nft():
+    firewall = Firewall(in_ipv4())
+    await firewall.apply(in_ipv4(11, 21))
+    with patch.object(nft, "_run", side_effect=AssertionError):
+        await firewall.apply(rules := in_ipv4(12, 21, 31))
+    assert content("bridge") == fresh(rules)
+
+
+@in_netns
+async def test_the_counters_of_drops_outlast_every_update():
+    firewall = Firewall(SECURED)
+    await firewall.apply(with_ports(11, 21))
+    sh("""ip link add weave up type bridge
+    ip link add vethwepl11 up master weave type veth peer far
+    ip link set far up; ip addr add 10.9.0.1/24 dev far; ping -c1 -W0.1 10.9.0.2 || true
+    ip link del far""")
+    counted = drops.read("weave", {"vethwepl11": "web"})
+    assert counted.port_security["web"] > 0
+    for rules in (with_ports(11), in_ipv4(11, 12), with_ports(11, 21)):
+        await firewall.apply(rules)
+        assert drops.read("weave", {"vethwepl11": "web"}) == counted
 
 
 def test_the_rules_of_ports_follow_each_change():
-    rng, kept, numbers, isolation = random.Random(1), bridge_table.PortRules(), set(), None
+    rng, kept, numbers, isolation = random.Random(1), Layout(), set(), None
     network = NamedNetwork("second", ip_network("10.0.2.0/24"))
     isolated = Isolation.of(IPV4_ONLY, ip_network("10.0.0.0/16"), [network])
     kinds = set()
@@ -140,6 +166,6 @@ def test_the_rules_of_ports_follow_each_change():
         ports = with_ports(*numbers).ports
         ports |= in_ipv4(*numbers - {12}).ports
         rules = HostRules(ports=ports, isolation=isolation, port_security=rng.random() < 0.5)
-        assert kept.of(rules) == bridge_table.for_ports(rules)
-        kinds.add(bool(kept.of(rules)))
+        assert kept.tables(rules) == Layout().tables(rules)
+        kinds.add("output" in kept.tables(rules)[0].chains)
     assert kinds == {False, True}

@@ -5,7 +5,6 @@ The transactions must not touch a third-party table.
 
 from __future__ import annotations
 
-import itertools
 import json
 import random
 from ipaddress import IPv4Interface
@@ -13,33 +12,34 @@ from typing import Any
 
 import pytest
 
-from tests.host.firewall.tables import filled_table
+from tests.host.firewall.tables import bridge_table, comments_of
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
-from weftnet.host.firewall import bridge_table, direct_access, multicast, ruleset, third_party
+from weftnet.host.firewall import direct_access, multicast, ruleset, third_party
 from weftnet.host.firewall.chain_analysis import Chain, Scope, judge, third_party_chains
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.chain_openings import edits, plan
 from weftnet.host.firewall.chain_rules import listed_table
-from weftnet.host.firewall.firewall import desired_tables
+from weftnet.host.firewall.layout import Layout
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import Exposed, HostRules
 from weftnet.linux import uapi
-from weftnet.linux.packet_filter import nft, nft_events
+from weftnet.linux.packet_filter import nft_events
+from weftnet.linux.packet_filter.tables import transaction
 
 OVERLAY = Exposed(IPv4Interface("10.32.0.1/12"))
 PLAIN = Exposed(IPv4Interface("10.2.0.1/16"), masquerade=False)
 
 
 def comments(rules: HostRules, chain: str) -> list[str]:
-    found = nft.wanted_comments(ruleset.replace_table(rules))
+    found = comments_of(ruleset.table(rules))
     return [comment for name, comment in found if name == chain]
 
 
 def rule(rules: HostRules, comment: str) -> list[Any]:
     (found,) = (
         each["add"]["rule"]["expr"]
-        for each in ruleset.replace_table(rules)
+        for each in ruleset.table(rules).replace()
         if each.get("add", {}).get("rule", {}).get("comment") == comment
     )
     assert isinstance(found, list)
@@ -51,7 +51,7 @@ def port(*addresses: str) -> Port:
 
 
 def test_the_table_is_replaced_in_one_transaction() -> None:
-    first, second, third, *rest = ruleset.replace_table(HostRules())
+    first, second, third, *rest = ruleset.table(HostRules()).replace()
     table = {"table": {"family": "ip", "name": "weave"}}
     assert [first, second, third] == [{"add": table}, {"delete": table}, {"add": table}]
     assert all(list(each) == ["add"] for each in rest)
@@ -70,7 +70,7 @@ def test_only_tables_of_ours_are_touched(bridge: str) -> None:
         ports={"vethwepl1": port("10.1.0.1/24", "10.2.0.1/24")},
         port_security=True,
     )
-    for command in itertools.chain(*desired_tables(rules).values()):
+    for command in transaction(Layout().tables(rules)):
         (content,) = command.values()
         ((kind, what),) = content.items()
         assert what["name" if kind == "table" else "table"] == rules.table
@@ -114,7 +114,7 @@ def test_nothing_is_exposed_at_first() -> None:
     ],
 )
 def test_there_is_no_nat_chain_without_a_nat_rule(rules: HostRules, chains: list[str]) -> None:
-    added = (each.get("add", {}).get("chain", {}) for each in ruleset.replace_table(rules))
+    added = (each.get("add", {}).get("chain", {}) for each in ruleset.table(rules).replace())
     assert [each["name"] for each in added if each.get("type") == "nat"] == chains
 
 
@@ -131,7 +131,7 @@ def test_exposed_subnets() -> None:
     assert {"masquerade": {"flags": "fully-random"}} in rule(rules, "masquerade to 10.32.0.0/12")
     elements = [
         each["add"]["element"]["elem"]
-        for each in ruleset.replace_table(rules)
+        for each in ruleset.table(rules).replace()
         if "element" in each.get("add", {})
     ]
     assert elements == [["10.2.0.1"]]
@@ -189,22 +189,20 @@ def test_every_rule_has_a_comment_of_its_own() -> None:
         docker_bridge="docker0",
         strict=frozenset(Family),
     )
-    found = nft.wanted_comments(ruleset.replace_table(rules))
+    found = comments_of(ruleset.table(rules))
     assert len(set(found)) == len(found)
     assert all(0 < len(comment) < 128 for _, comment in found)
 
 
 def test_isolation_only_with_more_than_one_subnet() -> None:
     one = {"vethwepl1": port("10.1.0.1/24"), "vethwepl2": port("10.1.0.2/24")}
-    assert "multicast" not in json.dumps(bridge_table.replace_table(HostRules(ports=one)))
+    assert "multicast" not in json.dumps(bridge_table(HostRules(ports=one)).replace())
     two = one | {"vethwepl2": port("10.0.0.1/8", "10.1.0.2/24")}
-    commands = bridge_table.replace_table(HostRules(ports=two))
-    pairs = [
-        each["add"]["element"]["elem"]
-        for each in commands
-        if each.get("add", {}).get("element", {}).get("name") == multicast.MEMBERS_SETS[Family.IPV4]
-    ]
-    assert [[pair["concat"][0] for pair in each] for each in pairs] == [["vethwepl1", "vethwepl2"]]
+    _, members = bridge_table(HostRules(ports=two)).sets[multicast.MEMBERS_SET]
+    assert members == {
+        ("vethwepl1", "10.1.0.0", "10.1.0.255"),
+        ("vethwepl2", "10.0.0.0", "10.255.255.255"),
+    }
 
 
 def test_port_security_skips_ports_with_unknown_mac() -> None:
@@ -212,8 +210,8 @@ def test_port_security_skips_ports_with_unknown_mac() -> None:
         "vethwepl1": Port("02:00:00:00:00:01", port("10.1.0.1/24").addresses * 2),
         "vethwepl2": port("10.1.0.2/24"),
     }
-    assert "secured" not in json.dumps(bridge_table.replace_table(HostRules(ports=ports)))
-    commands = filled_table(HostRules(port_security=True, ports=ports))
+    assert "secured" not in json.dumps(bridge_table(HostRules(ports=ports)).replace())
+    commands = bridge_table(HostRules(port_security=True, ports=ports)).replace()
     elements = {
         found["name"]: found["elem"]
         for each in commands

@@ -21,8 +21,9 @@ from weftnet.control import reset
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.ports import Port, Published
-from weftnet.host.firewall.ruleset import Exposed, HostRules
-from weftnet.policy.domains.interception import Diverted, Interception, delete_tables
+from weftnet.host.firewall.ruleset import DIVERSION_TABLE, Exposed, HostRules
+from weftnet.linux.packet_filter.table_watch import delete_tables
+from weftnet.policy.domains.interception import Diverted, Interception
 from weftnet.policy.rules.modes import Modes
 
 pytestmark = pytest.mark.slow
@@ -163,5 +164,5 @@ async def test_the_diversion_of_dns_responses() -> None:
             assert interception.repair()
             assert sh("nft list ruleset").count("goto hold") == saved.count("goto hold")
             assert "10.32.0.53 . 53" in sh("nft list ruleset")
-    delete_tables()
+    delete_tables(DIVERSION_TABLE)
     assert not sh("nft list tables")

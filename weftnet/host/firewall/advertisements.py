@@ -16,12 +16,13 @@ from __future__ import annotations
 import re
 import socket
 from collections.abc import Iterable, Iterator
-from typing import Any, Final
+from typing import Final
 
-from weftnet.host.firewall.expressions import match, transport_bytes
+from weftnet.host.firewall.expressions import chain, match, transport_bytes
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.host.joined_bridges import THEIR_END
 from weftnet.linux.packet_filter.nft import Command
+from weftnet.linux.packet_filter.tables import PORTS, Chain, Set, Table
 
 UNMANAGED_SET: Final = "foreign-ports"
 UPLINKS_SET: Final = "uplinks"
@@ -45,18 +46,18 @@ _NAMES: Final[dict[int, str]] = {
 }
 
 
-def refuse_advertisements(where: Command, rules: HostRules) -> list[Command]:
-    """Return the commands that add the sets and chains to the new table ``where``."""
+def refuse_advertisements(rules: HostRules) -> Table:
+    """Return the sets and chains for the table of the family bridge."""
     into, out_of = {"meta": {"key": "iifname"}}, {"meta": {"key": "oifname"}}
-    commands: list[Command] = []
+    sets: dict[str, Set] = {}
     to_host = [("the network", [match(into, _PORTS)])]
     if rules.unmanaged_ports:
-        commands += _name_set(where, UNMANAGED_SET, rules.unmanaged_ports)
+        sets[UNMANAGED_SET] = _name_set(rules.unmanaged_ports)
         to_host += _match_ports("its other ports", into, UNMANAGED_SET, rules.unmanaged_ports)
-    commands += _chain(where, TO_HOST, "input", to_host)
+    chains = {TO_HOST: _chain("input", to_host)}
     to_uplinks: list[tuple[str, list[Command]]] = []
     if rules.uplinks:
-        commands += _name_set(where, UPLINKS_SET, rules.uplinks)
+        sets[UPLINKS_SET] = _name_set(rules.uplinks)
         to_uplinks += _match_ports(
             "the network, by its uplinks", out_of, UPLINKS_SET, rules.uplinks
         )
@@ -64,22 +65,17 @@ def refuse_advertisements(where: Command, rules: HostRules) -> list[Command]:
         crossing = [match(into, f"{THEIR_END}*"), *(match(out_of, each, "!=") for each in _GUESTS)]
         to_uplinks.append(("the network, by joined bridges", crossing))
     if to_uplinks:
-        commands += _chain(where, TO_UPLINKS, "forward", to_uplinks)
-    return commands
+        chains[TO_UPLINKS] = _chain("forward", to_uplinks)
+    return Table(sets=sets, chains=chains)
 
 
-def _chain(
-    where: Command, name: str, hook: str, sources: Iterable[tuple[str, list[Command]]]
-) -> list[Command]:
-    hooked = {"type": "filter", "hook": hook, "prio": _PRIORITY, "policy": "accept"}
-    commands: list[Command] = [{"add": {"chain": where | {"name": name} | hooked}}]
-    for source, ports in sources:
-        for protocol, types in _MESSAGES.items():
-            expression: list[Any] = [*ports, *_is_message(protocol, types)]
-            comment = f"{_NAMES[protocol]} from {source}"
-            rule = where | {"chain": name, "comment": comment, "expr": expression}
-            commands.append({"add": {"rule": rule}})
-    return commands
+def _chain(hook: str, sources: Iterable[tuple[str, list[Command]]]) -> Chain:
+    rules = (
+        (f"{_NAMES[protocol]} from {source}", [*ports, *_is_message(protocol, types)])
+        for source, ports in sources
+        for protocol, types in _MESSAGES.items()
+    )
+    return chain(rules, hook, _PRIORITY)
 
 
 def _is_message(protocol: int, types: list[int]) -> list[Command]:
@@ -104,8 +100,5 @@ def _match_ports(
         yield f"{source}, {start}*", [match(port, f"{start}*")] if start else []
 
 
-def _name_set(where: Command, name: str, elements: Iterable[str]) -> list[Command]:
-    commands = [{"add": {"set": where | {"name": name, "type": "ifname"}}}]
-    if literal := sorted(filter(_LITERAL.fullmatch, elements)):
-        commands.append({"add": {"element": where | {"name": name, "elem": literal}}})
-    return commands
+def _name_set(names: Iterable[str]) -> Set:
+    return PORTS, frozenset(filter(_LITERAL.fullmatch, names))

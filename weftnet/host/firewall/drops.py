@@ -18,9 +18,10 @@ import msgspec
 from weftnet.base.ip import Family
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.linux.packet_filter.nft_elements import read_packets
+from weftnet.linux.packet_filter.tables import EMPTY, Set, SetOf
 
 SET: Final = "dropped"
-_KEPT_S: Final = 3600
+SETS: Final[dict[str, Set]] = {SET: (SetOf(("ifname",), timeout_s=3600, size=0), EMPTY)}
 _IIFNAME: Final = {"meta": {"key": "iifname"}}
 COUNT: Final[Command] = {
     "set": {"op": "update", "elem": _IIFNAME, "set": f"@{SET}", "stmt": [{"counter": None}]}
@@ -32,12 +33,6 @@ class Drops(msgspec.Struct, frozen=True, rename="pascal"):
 
     port_security: dict[str, int] = {}
     router_ports: int = 0
-
-
-def add_set(where: Command) -> Command:
-    """Return the command that adds the set to the table ``where``."""
-    definition = {"name": SET, "type": "ifname", "flags": ["timeout"], "timeout": _KEPT_S}
-    return {"add": {"set": where | definition}}
 
 
 def read(table: str, names: dict[str, str]) -> Drops:

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import socket
+from collections.abc import Iterable
+from ipaddress import IPv4Network, IPv6Network
 from typing import Any, Final
 
 from weftnet.base.ip import Address, Family, Network
 from weftnet.linux.packet_filter.nft import Command
+from weftnet.linux.packet_filter.tables import Chain
 
+MULTICAST: Final[dict[Family, Network]] = {
+    Family.IPV4: IPv4Network("224.0.0.0/4"),
+    Family.IPV6: IPv6Network("ff00::/8"),
+}
 ACCEPT: Final[Command] = {"accept": None}
 DROP: Final[Command] = {"drop": None}
 RETURN: Final[Command] = {"return": None}
@@ -62,6 +69,14 @@ BRIDGED: Final[list[Command]] = [
 ]
 
 
+def chain(
+    rules: Iterable[tuple[str, list[Any]]], hook: str = "", priority: int = 0, kind: str = "filter"
+) -> Chain:
+    """Return a chain of rules, each given as comment and statements. A base chain has a hook."""
+    hooked = {"type": kind, "hook": hook, "prio": priority, "policy": "accept"} if hook else None
+    return Chain(tuple({"comment": comment, "expr": each} for comment, each in rules), hooked)
+
+
 def match(left: Any, right: Any, op: str = "==") -> Command:
     """Return a match statement."""
     return {"match": {"op": op, "left": left, "right": right}}
@@ -75,11 +90,6 @@ def payload(protocol: str, name: str) -> Command:
 def transport_bytes(offset: int, length: int) -> Command:
     """Return an expression for bytes from the start of the transport header on."""
     return {"payload": {"base": "th", "offset": 8 * offset, "len": 8 * length}}
-
-
-def address_type(family: Family) -> str:
-    """Return the type of a family's addresses in a set."""
-    return f"ipv{family.version}_addr"
 
 
 def saddr(network: Network, op: str = "==") -> Command:

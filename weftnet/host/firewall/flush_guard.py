@@ -21,9 +21,9 @@ from weftnet.base.threads import run_in_thread
 from weftnet.host.firewall import flush_rules
 from weftnet.linux import uapi
 from weftnet.linux.netlink import NetlinkSocket
-from weftnet.linux.packet_filter.nft_chains import is_dormant, read_handles
 from weftnet.linux.packet_filter.nft_events import TableChange
-from weftnet.linux.packet_filter.nft_netlink import CREATE, DELETE, OWN, Message, change_table
+from weftnet.linux.packet_filter.nft_netlink import CREATE, DELETE, OWN, change_tables
+from weftnet.linux.packet_filter.table_watch import NetlinkTable, delete_tables
 
 log = logging.getLogger(__name__)
 
@@ -41,8 +41,9 @@ class FlushGuard:
         self._is_wanted, self._is_supported = False, True
         #: The socket that owns the guard; None while there is no guard.
         self._owner: NetlinkSocket | None = None
-        self._canary_handles: list[list[int]] = []
-        self._is_running = False
+        name = flush_rules.canary_name(bridge)
+        self._canary = {family: NetlinkTable(family, name) for family in flush_rules.HOOKS}
+        self._is_filled = self._is_running = False
         self._switching = anyio.Lock()
         self._rounds = Reconciler(
             "guard against a flush of the ruleset",
@@ -88,7 +89,7 @@ class FlushGuard:
         if self._owner is not None and not await run_in_thread(self._has_canary):
             # Create the empty tables first. Another flush during the repair then deletes them, so
             # that they cannot be filled, and its notification starts the next round.
-            await run_in_thread(self._change_canary, [CREATE, DELETE, CREATE])
+            await run_in_thread(self._empty_canary)
             for restore in self.restorers:
                 await restore()
             with suppress(FileNotFoundError):
@@ -101,12 +102,14 @@ class FlushGuard:
             on_failure.callback(self._close)
             try:
                 # Own the guard first, to leave the canary of a running predecessor alone.
-                for family in flush_rules.HOOKS:
-                    change_table(owner, name, [CREATE, DELETE, OWN], family)
+                families = flush_rules.HOOKS
+                change_tables(owner, name, dict.fromkeys(families, (CREATE, DELETE, OWN)))
                 on_failure.callback(self._remove)
-                self._fill_canary(CREATE, DELETE, CREATE)
-                for family in flush_rules.HOOKS:
-                    change_table(owner, name, flush_rules.guard(family, self.bridge), family)
+                self._empty_canary()
+                self._fill_canary()
+                change_tables(
+                    owner, name, {at: flush_rules.guard(at, self.bridge) for at in families}
+                )
             except PermissionError:
                 raise
             except OSError as err:
@@ -123,26 +126,18 @@ class FlushGuard:
     def _remove(self) -> None:
         if self._owner is not None:
             self._close()
-            with suppress(OSError):  # A canary without a guard has no effect.
-                self._change_canary([CREATE, DELETE])
+            # If this fails, the canary stays. Without a guard, it has no effect.
+            delete_tables(flush_rules.canary_name(self.bridge), self._canary)
 
-    def _change_canary(self, messages: list[Message]) -> None:
-        self._canary_handles = []
-        with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
-            for family in flush_rules.HOOKS:
-                change_table(kernel, flush_rules.canary_name(self.bridge), messages, family)
+    def _empty_canary(self) -> None:
+        self._is_filled = False
+        for table in self._canary.values():
+            table.replace(())
 
-    def _fill_canary(self, *first: Message) -> None:
-        name = flush_rules.canary_name(self.bridge)
-        with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
-            for family in flush_rules.HOOKS:
-                change_table(kernel, name, [*first, *flush_rules.canary(family)], family)
-        self._canary_handles = self._read_canary()
-
-    def _read_canary(self) -> list[list[int]]:
-        name = flush_rules.canary_name(self.bridge)
-        return [[] if is_dormant(at, name) else read_handles(at, name) for at in flush_rules.HOOKS]
+    def _fill_canary(self) -> None:
+        for family, table in self._canary.items():
+            table.change(flush_rules.canary(family))
+        self._is_filled = True
 
     def _has_canary(self) -> bool:
-        found = self._read_canary()
-        return all(found) and found == self._canary_handles
+        return self._is_filled and all(each.is_intact() for each in self._canary.values())

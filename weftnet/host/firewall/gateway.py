@@ -31,10 +31,11 @@ from weftnet.host.firewall.expressions import (
     payload,
     saddr,
 )
-from weftnet.host.firewall.network_sets import FOREIGN_ADDRESSES, INTERNAL, NAMED, name_in
+from weftnet.host.firewall.network_sets import FOREIGN_ADDRESSES, INTERNAL, NAMED
 from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.outbound import leaving_by
 from weftnet.linux.packet_filter.nft import Command
+from weftnet.linux.packet_filter.tables import name_in
 
 #: Comment and statements of each rule.
 _Rules = Iterator[tuple[str, list[Any]]]

@@ -26,12 +26,12 @@ Ref: docs/protocol/packet-filter.md#isolated-networks.
 
 from __future__ import annotations
 
+import itertools
 import math
 import socket
 import struct
 from collections.abc import Callable, Iterator
 from ipaddress import IPv6Network
-from itertools import chain
 from typing import Any, Final
 
 from weftnet.base.ip import Family
@@ -41,6 +41,7 @@ from weftnet.host.firewall.chain_flows import PORTS
 from weftnet.host.firewall.expressions import (
     DROP,
     RETURN,
+    chain,
     match,
     meta,
     payload,
@@ -55,11 +56,12 @@ from weftnet.host.firewall.network_spans import (
     span_of,
     without,
 )
-from weftnet.host.firewall.ruleset import LINK_LOCAL, HostRules
+from weftnet.host.firewall.ruleset import BRIDGE, LINK_LOCAL, HostRules
 from weftnet.host.joined_bridges import THEIR_END
 from weftnet.linux import uapi
 from weftnet.linux.devices import PORT
 from weftnet.linux.packet_filter.nft import Command
+from weftnet.linux.packet_filter.tables import Table, name_in
 
 #: Comment and statements of each rule.
 _Rules = Iterator[tuple[str, list[Any]]]
@@ -112,11 +114,11 @@ class _Field:
 
     def among(self, name: str, op: str = "==") -> Command:
         """Match if the field's address is in the set ``name``."""
-        return match(self._load, f"@{sets.name_in(self._family, name)}", op)
+        return match(self._load, f"@{name_in(self._family, name)}", op)
 
     def of(self, port: Command) -> Command:
         """Match if the field's address belongs to one of the networks that ``port`` is on."""
-        name = sets.name_in(self._family, sets.PORT_NETWORKS)
+        name = name_in(self._family, sets.PORT_NETWORKS)
         return match({"concat": [port, self._load]}, f"@{name}")
 
 
@@ -124,13 +126,13 @@ class _Field:
 _Kind = tuple[list[Command], _Field, _Field]
 
 
-def isolate(where: Command, rules: HostRules) -> list[Command]:
-    """Return the commands that add the sets and chains to the new table ``where``.
+def isolate(rules: HostRules) -> Table:
+    """Return the sets and chains for the table of the family bridge.
 
     The sets are left empty. :mod:`weftnet.host.firewall.network_sets` fills them.
     """
     if (isolation := rules.isolation) is None:
-        return []
+        return Table()
     kinds = dict(_kinds(isolation))
     bases = {
         "prerouting": _prerouting(rules, isolation),
@@ -138,12 +140,11 @@ def isolate(where: Command, rules: HostRules) -> list[Command]:
         "forward": _forward(rules, isolation),
         "output": _on_bridge(rules, _OUT, _goto("from-host")),
     }
-    chains = {f"networks-{hook}": content for hook, content in bases.items()}
-    chains["new-sender"] = _check_and_remember(isolation, "sent", sets.SENT)
+    chains = {"new-sender": _check_and_remember(isolation, "sent", sets.SENT)}
     chains["sent"] = _sent(isolation, kinds)
     chains["for-host"] = _for_host(kinds)
     chains["received"] = _delivered("received", kinds)
-    chains["from-host"] = chain(
+    chains["from-host"] = itertools.chain(
         _to_other_hosts(isolation), _solicited_by_host(isolation), _delivered("from-host", kinds)
     )
     if isolation.absent:
@@ -158,17 +159,9 @@ def isolate(where: Command, rules: HostRules) -> list[Command]:
         chains |= {f"{step}-{name}": check(*kind[1:]) for name, kind in kinds.items()}
     if Family.IPV6 in isolation.families:
         chains["advertised"] = _advertised(rules, isolation)
-    hooked = {"type": "filter", "prio": _PRIORITY, "policy": "accept"}
-    hooks = {f"networks-{hook}": hooked | {"hook": hook} for hook in bases}
-    return [
-        *sets.add_sets(where, isolation),
-        *({"add": {"chain": where | {"name": name} | hooks.get(name, {})}} for name in chains),
-        *(
-            {"add": {"rule": where | {"chain": name, "comment": comment, "expr": statements}}}
-            for name, content in chains.items()
-            for comment, statements in content
-        ),
-    ]
+    made = {f"networks-{hook}": chain(each, hook, _PRIORITY) for hook, each in bases.items()}
+    made |= {name: chain(each) for name, each in chains.items()}
+    return Table(sets=sets.empty_sets(BRIDGE, isolation), chains=made)
 
 
 def _kinds(isolation: Isolation) -> Iterator[tuple[str, _Kind]]:
@@ -209,12 +202,12 @@ def _discovery(isolation: Isolation, message: int) -> list[Command]:
     return [*_ICMPV6, match(_TYPE, message), match(transport_bytes(8, 12), f"0x{start.hex()}")]
 
 
-def _goto(chain: str) -> Command:
-    return {"goto": {"target": chain}}
+def _goto(name: str) -> Command:
+    return {"goto": {"target": name}}
 
 
-def _jump(chain: str) -> Command:
-    return {"jump": {"target": chain}}
+def _jump(name: str) -> Command:
+    return {"jump": {"target": name}}
 
 
 # Hooks -------------------------------------------------------------------------------------------
@@ -235,11 +228,11 @@ def _remembered(isolation: Isolation, cache: str) -> Iterator[tuple[list[Command
         if family is Family.IPV6:
             plain.append(meta("l4proto", socket.IPPROTO_ICMPV6, "!="))
         key = {"concat": [*(link if cache == sets.SENT else [_OUT]), *ends]}
-        yield plain, key, f"@{sets.name_in(family, cache)}"
+        yield plain, key, f"@{name_in(family, cache)}"
 
 
-def _check_and_remember(isolation: Isolation, chain: str, cache: str) -> _Rules:
-    yield "all checks", [_jump(chain)]
+def _check_and_remember(isolation: Isolation, checks: str, cache: str) -> _Rules:
+    yield "all checks", [_jump(checks)]
     for plain, key, name in _remembered(isolation, cache):
         yield f"add to {name}", [*plain, {"set": {"op": "add", "elem": key, "set": name}}]
 

@@ -15,17 +15,29 @@ Sans-IO. Ref: docs/protocol/packet-filter.md#bridged-frames.
 from __future__ import annotations
 
 import socket
+from collections.abc import Collection, Iterator
 from typing import Final
 
 from weftnet.base.ip import Family
-from weftnet.host.firewall.expressions import ACCEPT, address_type, match, payload, prefix
-from weftnet.host.firewall.ports import Ports
-from weftnet.host.firewall.ruleset import MULTICAST
+from weftnet.host.firewall.expressions import ACCEPT, MULTICAST, chain, match, payload, prefix
+from weftnet.host.firewall.ports import Port
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.linux.packet_filter.nft import Command
+from weftnet.linux.packet_filter.tables import (
+    EMPTY,
+    PORT_BLOCKS,
+    PORTS,
+    Element,
+    Set,
+    SetOf,
+    Table,
+    name_in,
+)
 
 PORTS_SET: Final = "ports"
-MEMBERS_SETS: Final = {Family.IPV4: "members", Family.IPV6: "members6"}
+MEMBERS_SET: Final = "members"
+#: The subnets that containers use. No table has this set; only its size matters.
+SUBNETS: Final = "subnets"
 _SENDERS_SET: Final = "multicast-senders"
 _SENDERS_KEPT_S: Final = 60
 #: Just before ebtables' filter table. br_netfilter takes over IP packets at priority -1 or 0,
@@ -41,44 +53,31 @@ _QUERIES: Final = [
 ]
 
 
-def isolate(where: Command, ports: Ports) -> list[Command]:
-    """Return the commands that add the sets and chains to the new table ``where``.
-
-    The result is empty while the containers use only one subnet in each family.
-    """
-    families = [each for each in Family if _has_subnets(ports, each)]
+def isolate(families: Collection[Family]) -> Table:
+    """Return the chains and empty sets for the families in which containers use several subnets."""
     if not families:
-        return []
-    commands: list[Command] = [
-        {"add": {"set": where | {"name": PORTS_SET, "type": "ifname"}}},
-        {"add": {"element": where | {"name": PORTS_SET, "elem": sorted(ports)}}},
-    ]
-    for family in families:
-        pairs = [
-            {"concat": [name, prefix(network)]}
-            for name in sorted(ports)
-            for network in ports[name].networks(family)
-        ]
-        members = where | {"name": MEMBERS_SETS[family]}
-        kind = {"type": ["ifname", address_type(family)], "flags": ["interval"]}
-        commands += [
-            {"add": {"set": members | kind}},
-            {"add": {"element": members | {"elem": pairs}}},
-        ]
+        return Table()
+    sets: dict[str, Set] = {PORTS_SET: (PORTS, EMPTY)}
+    sets |= {name_in(each, MEMBERS_SET): (PORT_BLOCKS[each], EMPTY) for each in families}
+    chains = {}
     for hook in ("forward", "output"):  # from other ports, from the host itself
-        commands.append({"add": {"chain": where | _chain(hook, hook)}})
+        rules = [(f"{each} multicast of other subnets, {hook}", _rule(each)) for each in families]
         if hook == "forward" and Family.IPV4 in families:
-            rule = {"chain": hook, "comment": "IGMP queries of switches", "expr": _QUERIES}
-            commands.append({"add": {"rule": where | rule}})
-        for family in families:
-            comment = f"{family} multicast of other subnets, {hook}"
-            rule = {"chain": hook, "comment": comment, "expr": _rule(family)}
-            commands.append({"add": {"rule": where | rule}})
-    return commands
+            rules.insert(0, ("IGMP queries of switches", _QUERIES))
+        chains[hook] = chain(rules, hook, _PRIORITY)
+    return Table(sets=sets, chains=chains)
 
 
-def drop_echoes(where: Command) -> list[Command]:
-    """Return commands that keep IPv6 multicast from leaving by the port that it came from.
+def elements_of(name: str, port: Port) -> Iterator[tuple[str, Element]]:
+    """Yield a port's elements, each with the name of its set."""
+    yield PORTS_SET, name
+    for family in Family:
+        for each in port.networks(family):
+            yield name_in(family, MEMBERS_SET), (name, str(each[0]), str(each[-1]))
+
+
+def drop_echoes() -> Table:
+    """Return the chain that keeps IPv6 multicast from leaving by the port that it came from.
 
     Hairpin mode sends flooded frames back to their sender, and IPv6, unlike IPv4, accepts packets
     that have its own source address. nft cannot compare two interfaces directly. So the rule adds
@@ -87,8 +86,7 @@ def drop_echoes(where: Command) -> list[Command]:
     """
     # The set holds interface names. With indexes, a saved ruleset would fail to load once one of
     # those interfaces is gone.
-    pairs = {"type": ["ifname"] * 2, "flags": ["timeout"], "timeout": _SENDERS_KEPT_S}
-    chain = _chain("echoes", "forward")
+    pairs = SetOf(("ifname", "ifname"), timeout_s=_SENDERS_KEPT_S, size=0)
     statements = [
         match(payload("ip6", "daddr"), prefix(MULTICAST[Family.IPV6])),
         match(_IIFNAME, f"{HOST_PREFIX}*"),
@@ -96,20 +94,8 @@ def drop_echoes(where: Command) -> list[Command]:
         match({"concat": [_IIFNAME, _OIFNAME]}, f"@{_SENDERS_SET}"),
         {"drop": None},
     ]
-    rule = {"chain": chain["name"], "comment": "IPv6 multicast to its sender", "expr": statements}
-    return [
-        {"add": {"set": where | {"name": _SENDERS_SET} | pairs}},
-        {"add": {"chain": where | chain}},
-        {"add": {"rule": where | rule}},
-    ]
-
-
-def _chain(name: str, hook: str) -> Command:
-    return {"name": name, "type": "filter", "hook": hook, "prio": _PRIORITY, "policy": "accept"}
-
-
-def _has_subnets(ports: Ports, family: Family) -> bool:
-    return len({each.network for port in ports.values() for each in port.addresses_in(family)}) > 1
+    echoes = chain([("IPv6 multicast to its sender", statements)], "forward", _PRIORITY)
+    return Table(sets={_SENDERS_SET: (pairs, EMPTY)}, chains={"echoes": echoes})
 
 
 def _rule(family: Family) -> list[Command]:
@@ -118,6 +104,6 @@ def _rule(family: Family) -> list[Command]:
         match(_OIFNAME, f"@{PORTS_SET}"),
         match(payload(family.nft, "daddr"), prefix(MULTICAST[family])),
         *([_BEYOND_LINK] if family is Family.IPV6 else []),
-        match(sender, f"@{MEMBERS_SETS[family]}", "!="),
+        match(sender, f"@{name_in(family, MEMBERS_SET)}", "!="),
         {"drop": None},
     ]

@@ -25,11 +25,11 @@ from typing import Any, Final
 from weftnet.base.ip import Family
 from weftnet.host.firewall import drops, port_sets
 from weftnet.host.firewall import port_security_ipv6 as ipv6
-from weftnet.host.firewall.expressions import DROP, address_type, match, payload
-from weftnet.host.firewall.ports import Ports
+from weftnet.host.firewall.expressions import DROP, chain, match, payload
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux import uapi
 from weftnet.linux.packet_filter.nft import Command
+from weftnet.linux.packet_filter.tables import PORT_ADDRESSES, Table
 
 CHAIN: Final = "port-security"
 #: This priority puts the chain before everything else that sees bridged
@@ -45,33 +45,21 @@ _VLAN_TAGS: Final = (uapi.ETH_P_8021Q, uapi.ETH_P_8021AD)
 _IIFNAME: Final[Command] = {"meta": {"key": "iifname"}}
 
 
-def secure(where: Command, rules: HostRules) -> list[Command]:
-    """Return the commands that add the sets and chains to the new table ``where``.
+def secure(rules: HostRules) -> Table:
+    """Return the sets and chains for the table of the family bridge.
 
     A port whose MAC is not known is not restricted. The sets of ``port_sets`` are left empty.
     """
+    sets, first = drops.SETS | port_sets.SETS, list(_rules())
+    others = {port_sets.REFUSED: list(_refused())}
     known = {name: port for name, port in sorted(rules.ports.items()) if port.mac}
-    commands = [drops.add_set(where)]
-    commands += [
-        {"add": {"set": where | {"name": name, "type": kind}}}
-        for name, kind in port_sets.TYPES.items()
-    ]
-    chains = {CHAIN: list(_rules()), port_sets.REFUSED: list(_refused())}
     if rules.has_prefix or any(port.addresses_in(Family.IPV6) for port in known.values()):
-        commands += _ipv6_addresses(where, known)
-        chains[CHAIN].append(ipv6.ENTRY)
-        chains |= ipv6.chains(known)
-    hook = {"type": "filter", "hook": "prerouting", "prio": _PRIORITY, "policy": "accept"}
-    commands += [
-        {"add": {"chain": where | {"name": name} | (hook if name == CHAIN else {})}}
-        for name in chains
-    ]
-    commands += [
-        {"add": {"rule": where | {"chain": name, "comment": comment, "expr": expression}}}
-        for name, content in chains.items()
-        for comment, expression in content
-    ]
-    return commands
+        own = ((name, str(one)) for name, port in known.items() for one in ipv6.own_addresses(port))
+        sets[ipv6.ADDRESSES_SET] = PORT_ADDRESSES[Family.IPV6], frozenset(own)
+        first.append(ipv6.ENTRY)
+        others |= ipv6.chains(known)
+    chains = {name: chain(each) for name, each in others.items()}
+    return Table(sets=sets, chains={CHAIN: chain(first, "prerouting", _PRIORITY)} | chains)
 
 
 def _rules() -> Iterator[tuple[str, list[Any]]]:
@@ -116,18 +104,3 @@ def _refused() -> Iterator[tuple[str, list[Any]]]:
 
 def _not_own(field: Command, name: str) -> Command:
     return match({"concat": [_IIFNAME, field]}, f"@{name}", "!=")
-
-
-def _ipv6_addresses(where: Command, ports: Ports) -> list[Command]:
-    named = where | {"name": ipv6.ADDRESSES_SET}
-    commands: list[Command] = [
-        {"add": {"set": named | {"type": ["ifname", address_type(Family.IPV6)]}}}
-    ]
-    pairs = [
-        {"concat": [name, str(address)]}
-        for name, port in ports.items()
-        for address in ipv6.own_addresses(port)
-    ]
-    if pairs:
-        commands.append({"add": {"element": named | {"elem": pairs}}})
-    return commands

@@ -27,7 +27,6 @@ from weftnet.host.firewall.firewall import RECONCILE_S, Firewall
 from weftnet.host.firewall.flush_guard import FlushGuard
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.host.firewall.third_party import Backend, legacy_chains
-from weftnet.linux.packet_filter.nft_elements import ElementWriter
 from weftnet.linux.packet_filter.nft_events import NftEvents
 from weftnet.linux.packet_filter.per_packet.legacy import table_size
 from weftnet.options.common import DEFAULT_BRIDGE
@@ -56,8 +55,6 @@ class FirewallKeeper:
         self._rescheduled = Trigger()
         self._retries = defaultdict[str, Backoff](lambda: Backoff(_RETRY_S, RECONCILE_S))
         self._interval_s = RECONCILE_S
-        #: A netlink socket for set elements. It is open while nftables is being watched.
-        self._writer: ElementWriter | None = None
         self.guard = FlushGuard(own_bridge)
 
     async def apply(self, rules: HostRules) -> None:
@@ -70,10 +67,10 @@ class FirewallKeeper:
         if bridge not in self.firewalls:
             self.firewalls[bridge] = Firewall(rules, self._backend)
             self.firewalls[bridge].missing_changed.connect(self.missing_changed.emit)
+            self.firewalls[bridge].restored.connect(self.restored.emit)
             self.guard.restorers.insert(0, self.firewalls[bridge].reconcile)
             self._added.notify_all()
         firewall = self.firewalls[bridge]
-        firewall.writer = self._writer
         before = firewall.rules
         needs_check = (rules.joined, rules.exposed) != (before.joined, before.exposed)
         try:
@@ -117,8 +114,7 @@ class FirewallKeeper:
         firewall, retry = self.firewalls[bridge], self._retries[bridge]
         try:
             with suppress(NftError):
-                if await firewall.reconcile():
-                    self.restored.emit()
+                await firewall.reconcile()
         except Exception:
             self._schedule(bridge, 0.0)  # Check again as soon as the loop is restarted.
             raise
@@ -134,7 +130,7 @@ class FirewallKeeper:
             self._interval_s = _RETRY_S
             task_status.started()
             return
-        with events, ElementWriter() as self._writer:
+        with events:
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(self.guard.run)
                 task_status.started()
@@ -145,11 +141,10 @@ class FirewallKeeper:
             changes, lost = await events.wait()
             self.guard.notify(changes, lost=lost)
             for bridge, firewall in list(self.firewalls.items()):
-                if await firewall.is_affected(changes) or lost:
-                    is_own = any(each.table == firewall.rules.table for each in changes)
-                    self._schedule_repair(
-                        bridge, 0.0 if is_own or lost else firewall.recheck_delay_s
-                    )
+                if await firewall.is_damaged() or lost:
+                    self._schedule_repair(bridge, 0.0)
+                elif any(map(firewall.is_affected, changes)):
+                    self._schedule_repair(bridge, firewall.recheck_delay_s)
 
     async def _poll_legacy(self, sizes: list[bytes]) -> None:
         while True:

@@ -1,15 +1,12 @@
-"""Builds the node's ``ip`` and ``ip6`` tables from :class:`HostRules`, as nftables commands.
+"""Builds the node's ``ip`` and ``ip6`` tables from :class:`HostRules`.
 
-The same code builds the tables of both families. The commands replace a table as a whole: one
-transaction adds, deletes and again adds the table. The kernel thus switches from the old rules to
-the new ones atomically, whatever the table held.
+The same code builds the tables of both families.
 
 In nftables, *accept* ends only the current base chain, while *drop* is final. So these tables
 cannot override another program's chain that drops forwarded packets. Such a chain needs accept
 rules of its own (:mod:`weftnet.host.firewall.third_party`).
 
-Every rule has a unique comment. :mod:`weftnet.linux.packet_filter.nft` uses the comments to check
-that all rules exist.
+Every rule has a unique comment, which says what it is for.
 
 Sans-IO. Ref: docs/protocol/packet-filter.md#exposed-addresses,
 docs/protocol/packet-filter.md#tables; ``man 5 libnftables-json``.
@@ -22,7 +19,7 @@ import socket
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
-from ipaddress import IPv4Address, IPv4Network, IPv6Network
+from ipaddress import IPv4Address, IPv6Network
 from typing import Any, Final
 
 import msgspec
@@ -36,13 +33,14 @@ from weftnet.host.firewall.expressions import (
     ESTABLISHED,
     INVALID,
     MASQUERADE,
+    MULTICAST,
     NO_FLOW,
     NOTRACK,
     REPLY,
     RETURN,
     TCP_OR_UDP,
     TO_HOST,
-    address_type,
+    chain,
     daddr,
     dport,
     match,
@@ -52,15 +50,18 @@ from weftnet.host.firewall.expressions import (
     transport_bytes,
 )
 from weftnet.host.firewall.gateway import Gateway
-from weftnet.host.firewall.network_sets import LOCAL, add_sets
+from weftnet.host.firewall.network_sets import LOCAL, empty_sets
 from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.outbound import Outbound
 from weftnet.host.firewall.ports import Ports, Published, Reach
 from weftnet.linux.interface_names import GATEWAY_BRIDGE, HOST_PREFIX
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.linux.packet_filter.revoked_flows import MARK as REVOKED_MARK
+from weftnet.linux.packet_filter.tables import ADDRESSES, EMPTY, Element, Set, Table
 from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_HTTP_PORT, DEFAULT_PORT
 
+#: The family of the table whose rules can match the ports of a bridge.
+BRIDGE: Final = "bridge"
 #: Name and families of the tables for network policy (:mod:`weftnet.policy.kernel.layout`).
 POLICY_TABLE: Final = "weave_npc"
 #: Name of the tables that divert DNS responses to network policy. The prefix "weave-" marks them
@@ -76,10 +77,6 @@ PLAIN_SET: Final = "exposed-without-masquerade"
 CLOSED_SET: Final = "closed-gateways"
 #: The bridges of Docker and podman that are known by their default names.
 _RUNTIME_BRIDGES: Final = ("docker0", GATEWAY_BRIDGE, "podman*", "cni-podman*")
-MULTICAST: Final[dict[Family, Network]] = {
-    Family.IPV4: IPv4Network("224.0.0.0/4"),
-    Family.IPV6: IPv6Network("ff00::/8"),
-}
 LINK_LOCAL: Final = IPv6Network("fe80::/10")
 _LINK_GROUPS: Final = IPv6Network("ff02::/16")
 #: The ICMPv6 types of MLD queries, neighbour solicitations and neighbour advertisements.
@@ -240,47 +237,21 @@ def table_name(bridge: str) -> str:
     return bridge if bridge == DEFAULT_BRIDGE else f"weave-{bridge}"
 
 
-def delete_table(family: str, name: str) -> list[Command]:
-    """Return one transaction that deletes a table; it also succeeds if there is none."""
-    table = {"table": {"family": family, "name": name}}
-    return [{"add": table}, {"delete": table}]
-
-
-def empty_table(family: str, name: str) -> list[Command]:
-    """Return the start of a transaction that replaces a table, whatever it held."""
-    add, delete = delete_table(family, name)
-    return [add, delete, add]
-
-
-def replace_table(rules: HostRules, family: Family = Family.IPV4) -> list[Command]:
-    """Return one transaction that replaces the whole table of a family."""
-    where = {"family": family.nft, "table": rules.table}
-    kind = {"type": address_type(family)}
+def table(rules: HostRules, family: Family = Family.IPV4) -> Table:
+    """Return the table of a family. :mod:`weftnet.host.firewall.network_sets` fills some sets."""
     exposed = [each for each in rules.exposed if Family.of(each.address) is family]
-    plain = {str(each.address.ip): None for each in exposed if not each.masquerade}
-    closed = {str(each.address.ip): None for each in exposed if not each.is_open}
-    commands = [
-        *empty_table(family.nft, rules.table),
-        {"add": {"set": where | {"name": LOCAL} | kind}},
-        {"add": {"set": where | {"name": PLAIN_SET} | kind}},
-        *_elements(where, PLAIN_SET, list(plain)),
-        {"add": {"set": where | {"name": CLOSED_SET} | kind}},
-        *_elements(where, CLOSED_SET, list(closed)),
-        *add_sets(where, rules.isolation),
-        drops.add_set(where),
-    ]
-    for name, hook, chain_type, priority, content in _chains(rules, family):
-        hooked = {"type": chain_type, "hook": hook, "prio": priority, "policy": "accept"}
-        commands.append({"add": {"chain": where | {"name": name} | hooked}})
-        commands += [
-            {"add": {"rule": where | {"chain": name, "comment": comment, "expr": statements}}}
-            for comment, statements in content
-        ]
-    return commands
-
-
-def _elements(where: Command, name: str, elements: list[Any]) -> list[Command]:
-    return [{"add": {"element": where | {"name": name, "elem": elements}}}] if elements else []
+    addresses: dict[str, frozenset[Element]] = {
+        LOCAL: EMPTY,
+        PLAIN_SET: frozenset(str(each.address.ip) for each in exposed if not each.masquerade),
+        CLOSED_SET: frozenset(str(each.address.ip) for each in exposed if not each.is_open),
+    }
+    sets: dict[str, Set] = {name: (ADDRESSES[family], each) for name, each in addresses.items()}
+    sets |= empty_sets(family.nft, rules.isolation) | drops.SETS
+    chains = {
+        name: chain(content, hook, priority, kind)
+        for name, hook, kind, priority, content in _chains(rules, family)
+    }
+    return Table(family.nft, rules.table, sets=sets, chains=chains)
 
 
 # Chains ------------------------------------------------------------------------------------------

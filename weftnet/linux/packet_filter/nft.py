@@ -1,9 +1,4 @@
-"""This module changes and lists nftables through the ``nft`` command. No other module runs it.
-
-To detect changes by other programs, callers compare *fingerprints*. A fingerprint is a listing
-without handles and counters, as the installed version of nft prints it. A caller takes a
-fingerprint after each of its own transactions, so it need not know how nft prints a rule.
-"""
+"""This module changes and lists nftables through the ``nft`` command. No other module runs it."""
 
 from __future__ import annotations
 
@@ -17,8 +12,6 @@ import subprocess
 import time
 from collections.abc import Awaitable, Callable, Sequence, Set
 from contextlib import suppress
-from functools import partial
-from operator import itemgetter
 from typing import Any, Final
 
 import msgspec
@@ -41,7 +34,6 @@ _TIMEOUT_S: Final = 20.0
 #: table family or an expression that a kernel may be built without; see ``nft_parts.py``.
 _PROBE_S: Final = 60.0
 _STDERR_LEN_MAX: Final = 400
-_VOLATILE: Final = frozenset({"handle", "packets", "bytes", "count", "index", "position"})
 _NAME: Final = "nft"
 _DENIED: Final = os.strerror(errno.EPERM)
 _MISSING: Final = os.strerror(errno.ENOENT)
@@ -329,14 +321,6 @@ def _parse_object(listed: Any) -> dict[str, Any] | None:
     return None
 
 
-def fingerprint(listing: Listing | None) -> str | None:
-    """Return a text that changes only when the content of a listing changes, or None for None.
-
-    The text ignores handles, counters, the order of a set's elements, and elements that time out.
-    """
-    return None if listing is None else json.dumps(_plain(listing), sort_keys=True)
-
-
 def comments(listing: Listing | None) -> list[tuple[str, str]]:
     """Return the chain and the comment of every rule, in the order of the rules."""
     return [
@@ -346,41 +330,6 @@ def comments(listing: Listing | None) -> list[tuple[str, str]]:
     ]
 
 
-def wanted_comments(commands: Sequence[Command]) -> list[tuple[str, str]]:
-    """Return the result that :func:`comments` must have after these commands."""
-    return comments([each["add"] for each in commands if "add" in each])
-
-
-def holds(listing: Listing | None, commands: Sequence[Command]) -> bool:
-    """Return whether a listing has exactly the chains, sets and rules that these commands add.
-
-    nft normalises rules and elements in its output, so they cannot be compared directly. Rules are
-    compared by their comments. For a set, only the presence of elements is compared.
-    """
-    added = [each["add"] for each in commands if "add" in each]
-    # nft lists the chains in the order of their creation, so compare them by name.
-    by_chain = partial(sorted, key=itemgetter(0))
-    same_rules = by_chain(comments(listing)) == by_chain(wanted_comments(commands))
-    wanted, found = _parts(added), _parts(listing or [])
-    # A set that was added empty may have elements now, because rules can add them.
-    return same_rules and wanted <= found and all(kind == "filled" for kind, _ in found - wanted)
-
-
-def _parts(listing: Listing) -> set[tuple[str, str]]:
-    """Return the kind and name of each table, chain and set.
-
-    A set that has elements appears a second time, with the kind "filled".
-    """
-    found: set[tuple[str, str]] = set()
-    for each in listing:
-        for kind, part in each.items():
-            if kind in ("table", "chain", "set"):
-                found.add((kind, part["name"]))
-            if kind in ("set", "element") and part.get("elem"):
-                found.add(("filled", part["name"]))
-    return found
-
-
 def elements(listing: Listing | None, name: str) -> list[Any]:
     """Return the elements of the set ``name`` in a listing."""
     for each in listing or ():
@@ -388,17 +337,6 @@ def elements(listing: Listing | None, name: str) -> list[Any]:
             case {"set": {"name": found, "elem": list(content)}} if found == name:
                 return content
     return []
-
-
-def _plain(value: Any) -> Any:
-    if isinstance(value, dict):
-        plain = {key: _plain(each) for key, each in value.items() if key not in _VOLATILE}
-        if "timeout" in plain and "name" in plain:
-            plain.pop("elem", None)
-        if isinstance(plain.get("elem"), list):
-            plain["elem"] = sorted(json.dumps(each, sort_keys=True) for each in plain["elem"])
-        return plain
-    return [_plain(each) for each in value] if isinstance(value, list) else value
 
 
 def _denial(operation: str, subject: str) -> NftError:

@@ -43,7 +43,7 @@ class TableChange(msgspec.Struct, frozen=True):
 
     ``message`` is an ``NFT_MSG_*`` number, and ``family`` is a value of ``FAMILIES``. ``chain`` is
     the chain of a changed rule, or "" for other changes. All changes of one transaction have the
-    same ``generation``: the lower 16 bits of :func:`read_generation` after that transaction.
+    same ``generation``: the lower 16 bits of :func:`request_generation` after that transaction.
     """
 
     message: int
@@ -80,18 +80,8 @@ def decode_changes(data: bytes) -> Iterator[TableChange]:
             yield TableChange(message, raw[HEADER.size], table, chain, generation)
 
 
-def read_generation() -> int:
-    """Return the generation of the ruleset, which every transaction of any program increments.
-
-    Raises:
-        OSError: the kernel has no nftables, or this process lacks the privilege.
-    """
-    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
-        return request_generation(kernel)
-
-
 def request_generation(kernel: NetlinkSocket) -> int:
-    """Return the generation of the ruleset, using an open socket. May raise OSError."""
+    """Return the generation of the ruleset. May raise OSError."""
     response = kernel.request(
         uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETGEN, bytes(_GENERIC_LEN)
     )

@@ -2,7 +2,8 @@
 
 There are two such things. The first is a table with the flag "owner" (since Linux 5.12). No other
 program can change such a table, and the kernel deletes it when the owner's socket is closed. The
-second is a rule with an iptables target.
+second is a rule with an iptables target. Netlink is also used where starting ``nft`` would slow
+down the start of a container: for set elements, and for tables in the container's namespace.
 
 Ref: Linux include/uapi/linux/netfilter/nf_tables.h, nfnetlink.h.
 """
@@ -11,7 +12,8 @@ from __future__ import annotations
 
 import socket
 import struct
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import batched
 from typing import Final
 
 from weftnet.base.ip import Family
@@ -20,7 +22,7 @@ from weftnet.linux.netlink import NetlinkSocket, attribute
 from weftnet.linux.packet_filter.nft_events import FAMILIES
 
 #: The ``NFT_MSG_*`` type, flags and attributes of a message. The attributes omit the table's name,
-#: which :func:`change_table` inserts into each message.
+#: which :func:`change_tables` inserts into each message.
 Message = tuple[int, int, bytes]
 
 #: Data types of set keys. The kernel only stores these numbers; ``nft`` needs them to print a set.
@@ -33,7 +35,7 @@ TYPE_BITS: Final = 6
 #: The data type and the length of a set key that is an address.
 ADDRESS_KEY: Final = {Family.IPV4: (TYPE_IPADDR, 4), Family.IPV6: (TYPE_IP6ADDR, 16)}
 #: Maximum number of elements in one message, since an attribute holds at most 64 KiB.
-_ELEMENTS_MAX: Final = 1024
+_ELEMENTS_MAX: Final = 512
 #: nfgenmsg: family, version, resource.
 _GENERIC: Final = struct.Struct("!BxH")
 #: The messages that add a table unless it exists, that delete it, and that add it with an owner.
@@ -56,26 +58,27 @@ def owned_table(
     """
     kernel = NetlinkSocket(uapi.NETLINK_NETFILTER)
     try:
-        change_table(kernel, table, [OWN, *messages], family.nft)
+        change_tables(kernel, table, {family.nft: [OWN, *messages]})
     except BaseException:
         kernel.close()
         raise
     return kernel
 
 
-def change_table(
-    kernel: NetlinkSocket, table: str, messages: Iterable[Message], family: str
+def change_tables(
+    kernel: NetlinkSocket, table: str, messages: Mapping[str, Iterable[Message]]
 ) -> None:
-    """Change a table in one transaction. ``family`` is nft's name for the table's family.
+    """Change the tables of one name in one transaction. ``messages`` has nft's families as keys.
 
     Raises:
         OSError: the kernel refused; nothing has changed.
     """
-    head = _GENERIC.pack(FAMILIES[family], 0) + attribute(uapi.NFTA_TABLE_NAME, table)
-    batch = _GENERIC.pack(socket.AF_UNSPEC, uapi.NFNL_SUBSYS_NFTABLES)
+    name, subsystem = attribute(uapi.NFTA_TABLE_NAME, table), uapi.NFNL_SUBSYS_NFTABLES
+    batch = _GENERIC.pack(socket.AF_UNSPEC, subsystem)
     requests = [
-        (uapi.NFNL_SUBSYS_NFTABLES << 8 | kind, flags, head + body)
-        for kind, flags, body in messages
+        (subsystem << 8 | kind, flags, _GENERIC.pack(FAMILIES[family], 0) + name + body)
+        for family, each in messages.items()
+        for kind, flags, body in each
     ]
     # Request an acknowledgement only for the last message. The kernel reports errors anyway, and
     # hundreds of acknowledgements would overflow the socket.
@@ -129,23 +132,24 @@ def named_set(name: str, key: tuple[int, int], timeout_s: int = 0, size: int = 0
     return uapi.NFT_MSG_NEWSET, uapi.NLM_F_CREATE, body
 
 
-def add_elements(set_name: str, keys: Sequence[bytes]) -> Iterator[Message]:
-    """Yield the messages that add keys to a set."""
-    for at in range(0, len(keys), _ELEMENTS_MAX):
-        elements = element_list(keys[at : at + _ELEMENTS_MAX])
-        yield (
-            uapi.NFT_MSG_NEWSETELEM,
-            uapi.NLM_F_CREATE,
-            attribute(uapi.NFTA_SET_ELEM_LIST_SET, set_name) + elements,
-        )
-
-
-def element_list(keys: Iterable[bytes]) -> bytes:
-    """Return the attribute that lists these keys as elements of a set."""
-    return nested(
-        uapi.NFTA_SET_ELEM_LIST_ELEMENTS,
-        *(nested(uapi.NFTA_LIST_ELEM, data(uapi.NFTA_SET_ELEM_KEY, key)) for key in keys),
+def set_elements(name: str, elements: Iterable[bytes], *, add: bool = True) -> Iterator[Message]:
+    """Yield the messages that add results of :func:`element` to a set, or delete them from it."""
+    kind, flags = (
+        (uapi.NFT_MSG_NEWSETELEM, uapi.NLM_F_CREATE) if add else (uapi.NFT_MSG_DELSETELEM, 0)
     )
+    for some in batched(elements, _ELEMENTS_MAX, strict=False):
+        listed = nested(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, *some)
+        yield kind, flags, attribute(uapi.NFTA_SET_ELEM_LIST_SET, name) + listed
+
+
+def flush_set(name: str) -> Message:
+    """Return the message that deletes all elements of a set."""
+    return uapi.NFT_MSG_DELSETELEM, 0, attribute(uapi.NFTA_SET_ELEM_LIST_SET, name)
+
+
+def element(key: bytes, *attributes: bytes) -> bytes:
+    """Return the attribute for one element of a set."""
+    return nested(uapi.NFTA_LIST_ELEM, data(uapi.NFTA_SET_ELEM_KEY, key), *attributes)
 
 
 def meta(key: int) -> bytes:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import socket
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -18,19 +17,17 @@ import msgspec
 from weftnet.base.ip import Family, pack
 from weftnet.linux import uapi
 from weftnet.linux.netlink import NetlinkSocket, attribute
-from weftnet.linux.packet_filter.nft_chains import read_handles
 from weftnet.linux.packet_filter.nft_netlink import (
     ADDRESS_KEY,
     CREATE,
     DELETE,
     TYPE_INTEGER,
     Message,
-    add_elements,
     base_chain,
-    change_table,
     compare,
     ct,
     data,
+    element,
     expression,
     load,
     lookup,
@@ -40,9 +37,11 @@ from weftnet.linux.packet_filter.nft_netlink import (
     number,
     owned_table,
     rule,
+    set_elements,
     update,
     verdict,
 )
+from weftnet.linux.packet_filter.table_watch import NetlinkTable, change_table, delete_tables
 
 #: :func:`redirect_output` leaves the packets of sockets with this mark alone.
 EXEMPT_MARK: Final = 0x77650035
@@ -149,22 +148,7 @@ def drop_output(table: str, addresses: Sequence[str], port: int, target: str, fo
             ]
         arrives = _port_is(protocol, _DESTINATION_PORT, ALIAS_PORT) + _is_sent_to(target)
         content.append(rule("input", arrives, is_dropping, drop))
-    _replace_table(table, family, content)
-
-
-def delete_tables(table: str) -> None:
-    """Try to delete the IPv4 and the IPv6 table of this name from this thread's namespace."""
-    for family in Family:
-        with suppress(OSError):
-            if read_handles(family.nft, table):
-                _replace_table(table, family, [])
-
-
-def _replace_table(table: str, family: Family, content: Sequence[Message]) -> None:
-    """Replace a table in one transaction; without ``content``, delete it."""
-    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
-        new = [CREATE, *content] if content else []
-        change_table(kernel, table, [CREATE, DELETE, *new], family.nft)
+    change_table(family.nft, table, [CREATE, DELETE, CREATE, *content])
 
 
 class RewriteTables:
@@ -177,19 +161,20 @@ class RewriteTables:
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self._applied: dict[Family, tuple[list[Redirect], list[int]]] = {}
+        self._tables = {each: NetlinkTable(each.nft, name) for each in Family}
+        self._applied: dict[Family, list[Redirect]] = {}
 
     def apply(self, redirects: Sequence[Redirect]) -> bool:
         """Update or repair the tables, and return whether they have changed. May raise OSError."""
         changed = False
-        for family in Family:
+        for family, table in self._tables.items():
             wanted = [each for each in redirects if Family.of(each.target) is family]
-            found = read_handles(family.nft, self.name)
-            if self._applied.get(family, ([], [])) == (wanted, found) and (found or not wanted):
-                continue
-            _replace_table(self.name, family, [*_port_rewrites(family, wanted)] if wanted else [])
-            self._applied[family] = wanted, read_handles(family.nft, self.name)
-            changed = True
+            if not wanted:
+                delete_tables(self.name, [family.nft])
+                changed |= bool(self._applied.pop(family, None))
+            elif not table.is_intact() or wanted != self._applied.get(family):
+                table.replace(_port_rewrites(family, wanted))
+                self._applied[family], changed = wanted, True
         return changed
 
 
@@ -216,7 +201,8 @@ def _port_rewrites(family: Family, redirects: Sequence[Redirect]) -> Iterator[Me
     yield _accept_others("output", _SOURCE_PORT, {port for one in redirects for port in one.ports})
     for index, each in enumerate(redirects):
         name = f"served{index}"
-        yield from _address_set(name, index, family, each.addresses)
+        yield named_set(name, ADDRESS_KEY[family])
+        yield from set_elements(name, (element(pack(one)) for one in each.addresses))
         to_served, from_served = (
             load(uapi.NFT_PAYLOAD_NETWORK_HEADER, offsets[family], family.bits // 8) + lookup(name)
             for offsets in (_DESTINATION, _SOURCE)
@@ -257,14 +243,6 @@ def _accept_others(chain: str, offset: int, ports: set[int]) -> Message:
         for each in sorted(ports)
     )
     return rule(chain, *others, verdict(uapi.NF_ACCEPT))
-
-
-def _address_set(name: str, ident: int, family: Family, hosts: Sequence[str]) -> Iterator[Message]:
-    kind, length = ADDRESS_KEY[family]
-    key = number(uapi.NFTA_SET_KEY_TYPE, kind) + number(uapi.NFTA_SET_KEY_LEN, length)
-    body = attribute(uapi.NFTA_SET_NAME, name) + key + number(uapi.NFTA_SET_ID, ident)
-    yield uapi.NFT_MSG_NEWSET, uapi.NLM_F_CREATE, body
-    yield from add_elements(name, [pack(each) for each in hosts])
 
 
 def _constant(register: int, value: bytes) -> bytes:

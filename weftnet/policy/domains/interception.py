@@ -40,7 +40,7 @@ import socket
 import sys
 import threading
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from itertools import count
 from typing import Final
 
@@ -49,26 +49,22 @@ import msgspec
 from weftnet.base.ip import Family, pack
 from weftnet.host.firewall.ruleset import DIVERSION_TABLE
 from weftnet.linux import uapi
-from weftnet.linux.netlink import NetlinkSocket, attribute
-from weftnet.linux.packet_filter.nft_chains import read_handles
+from weftnet.linux.netlink import attribute
 from weftnet.linux.packet_filter.nft_netlink import (
     ADDRESS_KEY,
-    CREATE,
-    DELETE,
     TYPE_BITS,
     TYPE_ETHERTYPE,
     TYPE_INET_SERVICE,
     TYPE_INTEGER,
     Message,
-    add_elements,
     base_chain,
     bitwise,
     chain,
-    change_table,
     compare,
     ct,
-    element_list,
+    element,
     expression,
+    flush_set,
     load,
     lookup,
     match,
@@ -77,10 +73,12 @@ from weftnet.linux.packet_filter.nft_netlink import (
     nested,
     number,
     rule,
+    set_elements,
     update,
     verdict,
 )
 from weftnet.linux.packet_filter.packet_queue import NfqueueSocket, queue_statement, queue_target
+from weftnet.linux.packet_filter.table_watch import NetlinkTable, delete_tables
 from weftnet.policy.rules.addresses import of_family
 
 log = logging.getLogger(__name__)
@@ -102,9 +100,6 @@ _QUEUE_PACKETS, _QUEUE_BYTES = 32768, 64 << 20
 #: This priority is after the table "security" (50). It is before IPVS (99) and NAT, which change
 #: the source back to the Service's address.
 _PRIORITY: Final = 52
-#: The chains that are read to detect a flush or a reload of the ruleset. The chain "names" is too
-#: long to be read at each heartbeat.
-_CHECKED: Final = ("forward", "output", "responses", "hold")
 _CT_DADDR: Final = {Family.IPV4: uapi.NFT_CT_DST_IP, Family.IPV6: uapi.NFT_CT_DST_IP6}
 _PODS_MAX: Final = 4096
 #: The name of each anonymous set; the kernel fills in a number.
@@ -167,9 +162,9 @@ class Diversion:
 
     def __init__(self) -> None:
         self._stack = ExitStack()
-        #: Family → the rule handles in its table, and its heartbeat socket. The dict is replaced,
-        #: never modified, because other threads read it.
-        self._tables: dict[Family, tuple[list[int], socket.socket]] = {}
+        #: Family → its table and its heartbeat socket. The dict is replaced, never modified,
+        #: because other threads read it.
+        self._tables: dict[Family, tuple[NetlinkTable, socket.socket]] = {}
         self._lock = threading.Lock()
         self._wanted = Diverted()
         #: The patterns in each table.
@@ -207,13 +202,13 @@ class Diversion:
                 elif of_family(wanted.pods, family):
                     self._add_table(family)
                 else:
-                    delete_tables([family])
+                    delete_tables(DIVERSION_TABLE, [family.nft])
 
     def _update(self, family: Family) -> None:
         patterns = self._wanted.patterns
         names = () if patterns == self._patterns[family] else _names(patterns)
         with suppress(FileNotFoundError):  # the next repair replaces the table
-            _change(family, [*_elements(family, self._wanted), *names])
+            self._tables[family][0].change([*_elements(family, self._wanted), *names])
             self._patterns[family] = patterns
 
     def repair(self) -> bool:
@@ -223,11 +218,10 @@ class Diversion:
             OSError: the kernel refused.
         """
         with self._lock:
-            before = self._tables
-            for family, (handles, heartbeat_socket) in before.items():
-                if not handles or _handles(family) != handles:
-                    self._install(family, heartbeat_socket)
-            return self._tables is not before
+            damaged = [at for at, (table, _) in self._tables.items() if not table.is_intact()]
+            for family in damaged:
+                self._install(family, *self._tables[family])
+            return bool(damaged)
 
     def _add_table(self, family: Family) -> None:
         with ExitStack() as stack:
@@ -235,19 +229,22 @@ class Diversion:
             heartbeat_socket.setblocking(False)
             heartbeat_socket.bind((_LOOPBACK[family], 0))
             heartbeat_socket.connect(heartbeat_socket.getsockname())
-            self._install(family, heartbeat_socket)
+            table = stack.enter_context(closing(NetlinkTable(family.nft, DIVERSION_TABLE)))
+            self._install(family, table, heartbeat_socket)
+            self._tables = {**self._tables, family: (table, heartbeat_socket)}
             self._stack.enter_context(stack.pop_all())
 
-    def _install(self, family: Family, heartbeat_socket: socket.socket) -> None:
+    def _install(
+        self, family: Family, table: NetlinkTable, heartbeat_socket: socket.socket
+    ) -> None:
         port, wanted = heartbeat_socket.getsockname()[1], self._wanted
         variable = [*_elements(family, wanted), *_names(wanted.patterns)]
         try:
-            _change(family, [*_content(family, port, queue_statement(QUEUE)), *variable])
+            table.replace([*_content(family, port, queue_statement(QUEUE)), *variable])
         except FileNotFoundError:
-            _change(family, [*_content(family, port, queue_target(QUEUE)), *variable])
+            table.replace([*_content(family, port, queue_target(QUEUE)), *variable])
             log.warning("the kernel lacks nft_queue, so 'nft list ruleset' prints what cannot load")
         self._patterns[family] = wanted.patterns
-        self._tables = {**self._tables, family: (_handles(family), heartbeat_socket)}
 
 
 class Interception(Diversion):
@@ -262,27 +259,8 @@ class Interception(Diversion):
         self.queue = self._stack.enter_context(NfqueueSocket(QUEUE, _QUEUE_PACKETS, _QUEUE_BYTES))
 
 
-def delete_tables(families: Iterable[Family] = Family) -> None:
-    """Delete the tables, even if an earlier process or a saved ruleset has made them. Blocks."""
-    for family in families:
-        with suppress(OSError):  # a table that remains stops diverting when its heartbeat expires
-            if _handles(family):
-                _change(family, [DELETE])
-
-
-def _handles(family: Family) -> list[int]:
-    return read_handles(family.nft, DIVERSION_TABLE, _CHECKED)
-
-
-def _change(family: Family, messages: Iterable[Message]) -> None:
-    # the buffer is large because each message gets an error reply if the table is missing
-    with NetlinkSocket(uapi.NETLINK_NETFILTER, buffer_bytes=4 << 20) as kernel:
-        change_table(kernel, DIVERSION_TABLE, messages, family.nft)
-
-
 def _content(family: Family, heartbeat_port: int, to_queue: bytes) -> Iterator[Message]:
-    """Yield the messages that replace a table."""
-    yield from (CREATE, DELETE, CREATE)
+    """Yield the content of a table."""
     address = kind, length = ADDRESS_KEY[family]
     # source and destination address are the last two fields of the IP header
     saddr, daddr = (
@@ -365,7 +343,7 @@ def _names(patterns: Collection[str]) -> Iterator[Message]:
     """Yield the messages that replace the rules of the chain "names"."""
     yield uapi.NFT_MSG_DELRULE, 0, attribute(uapi.NFTA_RULE_CHAIN, "names")
     groups = [
-        (keys, element_list(keys), bitwise(bytes([MASK]) * len(keys[0])))
+        (keys, b"".join(map(element, keys)), bitwise(bytes([MASK]) * len(keys[0])))
         for keys in keys_of(patterns)
     ]
     set_ids = count(1)
@@ -407,7 +385,8 @@ def _anonymous_set(set_id: int, keys: list[bytes], elements: bytes) -> Iterator[
         + number(uapi.NFTA_SET_ID, set_id)
     )
     yield uapi.NFT_MSG_NEWSET, uapi.NLM_F_CREATE, definition
-    content = attribute(uapi.NFTA_SET_ELEM_LIST_SET, _ANONYMOUS) + elements
+    content = attribute(uapi.NFTA_SET_ELEM_LIST_SET, _ANONYMOUS)
+    content += nested(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, elements)
     yield (
         uapi.NFT_MSG_NEWSETELEM,
         uapi.NLM_F_CREATE,
@@ -416,8 +395,8 @@ def _anonymous_set(set_id: int, keys: list[bytes], elements: bytes) -> Iterator[
 
 
 def _fill(name: str, keys: Iterable[bytes]) -> Iterator[Message]:
-    yield uapi.NFT_MSG_DELSETELEM, 0, attribute(uapi.NFTA_SET_ELEM_LIST_SET, name)
-    yield from add_elements(name, list(keys))
+    yield flush_set(name)
+    yield from set_elements(name, map(element, keys))
 
 
 def _limit(per_s: int, burst: int, *, of_bytes: bool) -> bytes:

@@ -38,7 +38,9 @@ from weftnet.kube_api.store import ApiSource, ApiStore
 from weftnet.kube_api.watching import reflect
 from weftnet.linux.packet_filter.conntrack import flow_ends
 from weftnet.linux.packet_filter.nft_counters import read_counters
-from weftnet.linux.packet_filter.nft_elements import read_keys
+from weftnet.linux.packet_filter.nft_elements import read_packets
+from weftnet.linux.packet_filter.table_watch import delete_tables
+from weftnet.linux.packet_filter.tables import name_in
 from weftnet.policy.domains import resolvers
 from weftnet.policy.domains.interception import (
     HEARTBEAT_S,
@@ -46,7 +48,6 @@ from weftnet.policy.domains.interception import (
     UNREAD,
     Diverted,
     Interception,
-    delete_tables,
 )
 from weftnet.policy.domains.journal import Journal
 from weftnet.policy.domains.learned import LearnedAddresses
@@ -55,7 +56,6 @@ from weftnet.policy.domains.resolvers import NAMESPACE, Resolvers, find_resolver
 from weftnet.policy.domains.sets import DomainSets
 from weftnet.policy.kernel.layout import NAME, ROUTED
 from weftnet.policy.kernel.matches import USED_SET
-from weftnet.policy.kernel.tables import name_in
 from weftnet.policy.rules.model import Resolved
 from weftnet.policy.status import DomainCounts
 
@@ -145,8 +145,8 @@ def read_usage(pods: Collection[str], learned: Collection[str]) -> set[tuple[str
     pairs = flow_ends(set(map(pack, pods)), map(pack, learned))
     for family in Family:
         with suppress(FileNotFoundError):  # no rule for this family has domain names
-            keys, length = read_keys(ROUTED, NAME, name_in(family, USED_SET)), family.bits // 8
-            pairs.update((key[:length], key[length:]) for key in keys if isinstance(key, bytes))
+            keys, length = read_packets(ROUTED, NAME, name_in(family, USED_SET)), family.bits // 8
+            pairs.update((key[:length], key[length:]) for key in keys)
     return {(unpack(pod), unpack(address)) for pod, address in pairs}
 
 
@@ -229,7 +229,7 @@ class DomainService:
                     self._interception = await run_in_thread(Interception)
                     self._opened.set()
                 if (interception := self._interception) is None:  # _serve may clear the attribute
-                    await run_in_thread(delete_tables)
+                    await run_in_thread(delete_tables, DIVERSION_TABLE)
                 else:
                     await run_in_thread(interception.divert, wanted)
                     await self._repair(interception)
@@ -324,7 +324,7 @@ class DomainService:
                             interception.queue.decide(self._reader.take_verdicts())
                             self._interception = None
                             interception.close()
-                            await run_in_thread(delete_tables)
+                            await run_in_thread(delete_tables, DIVERSION_TABLE)
             except Exception:
                 self._reader.release()
                 self._reader.take_verdicts()  # discard them: closing the queue drops the packets

@@ -10,8 +10,8 @@ import threading
 from collections.abc import Mapping
 
 from weftnet.base.ip import Family
+from weftnet.linux.packet_filter.tables import LiveSet
 from weftnet.policy.domains.learned import LearnedAddresses, Subject
-from weftnet.policy.kernel.tables import LiveSet
 from weftnet.policy.rules.model import Domains
 
 

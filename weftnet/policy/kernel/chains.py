@@ -32,10 +32,10 @@ import msgspec
 from weftnet.base.ip import Family
 from weftnet.host.firewall.expressions import match
 from weftnet.linux.packet_filter.nft import Command
+from weftnet.linux.packet_filter.tables import SENDERS, name_for, name_in
 from weftnet.policy.kernel.hosts import Hosts
 from weftnet.policy.kernel.matches import DADDR, SADDR, Matcher
 from weftnet.policy.kernel.parts import Parts, Path, Traffic
-from weftnet.policy.kernel.tables import SENDERS, name_for, name_in
 from weftnet.policy.rules.evaluator import denies_unattributed
 from weftnet.policy.rules.model import Action, Direction, Policy, Port, Rule, Tier
 

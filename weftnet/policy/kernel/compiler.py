@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from weftnet.base.ip import Family
+from weftnet.linux.packet_filter.tables import PAIRS, SERVICES, LiveSet, Set, Table
 from weftnet.policy.domains.learned import Subject
 from weftnet.policy.domains.sets import DomainSets
 from weftnet.policy.kernel import chains, limits
@@ -34,7 +35,6 @@ from weftnet.policy.kernel.layout import (
 from weftnet.policy.kernel.parts import Parts, Path, Traffic
 from weftnet.policy.kernel.pod_index import PodIndex, services
 from weftnet.policy.kernel.selection import LocalPod, Profile, Selection, Selections
-from weftnet.policy.kernel.tables import PAIRS, SERVICES, LiveSet, Set, Table
 from weftnet.policy.rules.evaluator import Rules
 from weftnet.policy.rules.model import Domains, Pod, Policy, Tier
 from weftnet.policy.rules.nodes import denying_only_nodes

@@ -14,7 +14,7 @@ from functools import cached_property
 from typing import Final, NamedTuple
 
 from weftnet.base.ip import Family
-from weftnet.policy.kernel.tables import name_for
+from weftnet.linux.packet_filter.tables import name_for
 from weftnet.policy.rules.addresses import Range, address_of, number_of, ranges_in
 from weftnet.policy.rules.fields import merged, subtract
 from weftnet.policy.rules.model import Block

@@ -36,16 +36,12 @@ from typing import Final
 import msgspec
 
 from weftnet.base.ip import Family, Network, pack
-from weftnet.host.firewall.expressions import match, payload, prefix
-from weftnet.host.firewall.ruleset import MULTICAST, POLICY_FAMILIES, POLICY_TABLE
+from weftnet.host.firewall.expressions import MULTICAST, match, payload, prefix
+from weftnet.host.firewall.ruleset import POLICY_FAMILIES, POLICY_TABLE
 from weftnet.linux.devices import PORT as ROUTER_PORT
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.linux.packet_filter.nft_parts import Part, without
-from weftnet.policy.kernel.chains import SELF_SET
-from weftnet.policy.kernel.matches import DADDR, SADDR
-from weftnet.policy.kernel.parts import Path, Traffic
-from weftnet.policy.kernel.selection import LocalPod
-from weftnet.policy.kernel.tables import (
+from weftnet.linux.packet_filter.tables import (
     ADDRESSES,
     PAIRS,
     PORT_ADDRESSES,
@@ -53,10 +49,13 @@ from weftnet.policy.kernel.tables import (
     Chain,
     LiveSet,
     Set,
-    SetOf,
     Table,
     name_in,
 )
+from weftnet.policy.kernel.chains import SELF_SET
+from weftnet.policy.kernel.matches import DADDR, SADDR
+from weftnet.policy.kernel.parts import Path, Traffic
+from weftnet.policy.kernel.selection import LocalPod
 
 NAME: Final = POLICY_TABLE
 ROUTED, BRIDGED = POLICY_FAMILIES
@@ -105,8 +104,6 @@ _IGMP: Final[list[Command]] = [
 _Rule = list[Command]
 #: Kind of traffic → a pod's address or bridge port → the name of the pod's entry chain.
 Entries = Mapping[Traffic, Mapping[str, str]]
-#: A live set with its table's family, its name and its type.
-ChangedSet = tuple[str, str, SetOf, LiveSet]
 
 
 class Tables(msgspec.Struct, frozen=True):
@@ -131,33 +128,6 @@ class Tables(msgspec.Struct, frozen=True):
         """Return whether the pod at a bridge port is under a policy that is not in audit mode."""
         _, ports = self.bridged.sets.get(_PORTS_SET, _ports(()))
         return port in (ports.elements if isinstance(ports, LiveSet) else ports)
-
-    def replace(self) -> list[Command]:
-        """Return a transaction that creates both tables, replacing any that exist.
-
-        If no policy selects a local pod, the transaction deletes the tables.
-        """
-        if not self.is_empty:
-            return [*self.routed.replace(), *self.bridged.replace()]
-        named = [{"table": {"family": family, "name": NAME}} for family in (ROUTED, BRIDGED)]
-        return [{verb: table} for table in named for verb in ("add", "delete")]
-
-    def changes(self, before: Tables) -> list[Command]:
-        """Return a transaction that turns the tables ``before`` into these."""
-        if self.is_empty and before.is_empty:
-            return []
-        if self.is_empty or before.is_empty:
-            return self.replace()
-        return [*self.routed.changes(before.routed), *self.bridged.changes(before.bridged)]
-
-    def changed_sets(self) -> list[ChangedSet]:
-        """Return the live sets with changes that the kernel does not have yet."""
-        return [
-            (table.family, name, kind, elements)
-            for table in self.both
-            for name, (kind, elements) in table.sets.items()
-            if isinstance(elements, LiveSet) and (elements.added or elements.deleted)
-        ]
 
 
 def reduced(commands: list[Command], missing: Collection[Part]) -> list[Command]:

@@ -22,9 +22,7 @@ from msgspec.structs import replace
 from weftnet.base.ip import Family
 from weftnet.host.firewall.expressions import match, payload
 from weftnet.linux.packet_filter.nft import Command
-from weftnet.policy.kernel.hosts import Hosts, RangeSet
-from weftnet.policy.kernel.parts import Parts, Path, Traffic
-from weftnet.policy.kernel.tables import (
+from weftnet.linux.packet_filter.tables import (
     ADDRESSES,
     BLOCKS,
     PORT_NUMBERS,
@@ -35,6 +33,8 @@ from weftnet.policy.kernel.tables import (
     name_for,
     name_in,
 )
+from weftnet.policy.kernel.hosts import Hosts, RangeSet
+from weftnet.policy.kernel.parts import Parts, Path, Traffic
 from weftnet.policy.rules.addresses import Range, address_of, preferred, range_of
 from weftnet.policy.rules.fields import merged
 from weftnet.policy.rules.labels import EXISTS, NAME_LABEL, Requirement, Selector

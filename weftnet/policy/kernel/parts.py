@@ -9,8 +9,8 @@ import msgspec
 
 from weftnet.base.ip import Family
 from weftnet.linux.packet_filter.nft import Command
+from weftnet.linux.packet_filter.tables import Chain, Set, name_for
 from weftnet.policy.kernel.pod_index import Wanted
-from weftnet.policy.kernel.tables import Chain, Set, name_for
 from weftnet.policy.rules.model import Direction, Domains, NamedPort
 
 

@@ -15,7 +15,7 @@ from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from typing import Final
 
 from weftnet.base.ip import Family
-from weftnet.policy.kernel.tables import ADDRESSES, SERVICES, Element, LiveSet, Set
+from weftnet.linux.packet_filter.tables import ADDRESSES, SERVICES, Element, LiveSet, Set
 from weftnet.policy.rules.addresses import of_family
 from weftnet.policy.rules.labels import IN, NAME_LABEL, Labels, Selector
 from weftnet.policy.rules.model import NamedPort, Pod, PodSelector

@@ -1,8 +1,9 @@
 """A model of an nftables table, and the commands that turn one table into another. Sans-IO.
 
-Sets and verdict maps are updated element by element. A policy's chain is never edited: its name is
-a hash of its content (:func:`name_for`), so new content makes a new chain, and the verdict maps are
-then pointed to that chain.
+Sets and verdict maps are updated element by element. A changed chain is flushed and filled again.
+A base chain is deleted only if the new table lacks it, because the kernel then drops the packets in
+all netfilter queues of the namespace, such as the DNS responses that network policy reads. The
+elements that rules have added to a set stay, with their counters.
 
 The kernel refuses to delete an object that is still in use. A transaction therefore first adds new
 objects, set elements and rules, then updates the verdict maps, and finally deletes unused objects.
@@ -14,40 +15,50 @@ that it need not be copied or compared.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
 
 from weftnet.base.ip import Family, pack
+from weftnet.linux import uapi
+from weftnet.linux.packet_filter import nft_netlink as netlink
 from weftnet.linux.packet_filter.nft import Command
 
-#: An element of a set: text, or a tuple for sets whose keys have several parts.
+#: An element of a set: text, or a tuple for sets whose keys have several parts or are intervals.
 Element = str | tuple[str | int, ...]
 #: Number of hex digits of the hash in a name. Users choose the hashed content, so the hash must be
 #: too long for them to find a collision.
 _DIGEST_LEN: Final = 28
+_IFNAME_LEN: Final = 16
 _DYNAMIC_MAX: Final = 8192
+#: Maximum number of changed elements of a table that are written by netlink.
+_NETLINK_MAX: Final = 1000
 _PROTOCOLS: Final = {"tcp": 6, "udp": 17, "sctp": 132}
 
 
 class SetOf(msgspec.Struct, frozen=True):
-    """The type of an nftables set. With ``interval``, its elements are ranges (first, last).
+    """The type of an nftables set.
+
+    With ``interval``, the last part of each element is a range, given as two values: first, last.
 
     With ``timeout_s`` the set is dynamic: rules add up to ``size`` elements, which expire after
-    that time.
+    that time. The size 0 leaves the limit to the kernel. If ``is_cache`` is true, these elements
+    stand for verdicts of the table's rules, so any change of the table flushes the set.
     """
 
     parts: tuple[str, ...]
     interval: bool = False
     timeout_s: int = 0
     size: int = _DYNAMIC_MAX
+    is_cache: bool = False
 
     def command(self) -> Command:
         """Return the part of the command that adds such a set."""
         made: Command = {"type": self.parts[0] if len(self.parts) == 1 else list(self.parts)}
         if self.timeout_s:
-            return made | {"flags": ["timeout"], "timeout": self.timeout_s, "size": self.size}
+            made |= {"flags": ["timeout"], "timeout": self.timeout_s}
+            return made | ({"size": self.size} if self.size else {})
         return made | ({"flags": ["interval"]} if self.interval else {})
 
     def encode(self, element: Element) -> Any:
@@ -56,40 +67,58 @@ class SetOf(msgspec.Struct, frozen=True):
             return element
         if not self.interval:
             return {"concat": list(element)}
-        return element[0] if element[0] == element[1] else {"range": list(element)}
+        *others, first, last = element
+        span = first if first == last else {"range": [first, last]}
+        return {"concat": [*others, span]} if others else span
 
     def pack(self, element: Element) -> bytes:
-        """Return an element of a live set in the kernel's form; parts are padded to four bytes."""
+        """Return an element in the form of netlink."""
         values = (element,) if isinstance(element, str) else element
-        return b"".join(map(_pack, self.parts, values, strict=False))
+        if not self.interval:
+            return netlink.element(self._key(values))
+        first, last = self._key(values[:-1]), self._key((*values[:-2], values[-1]))
+        if len(self.parts) > 1:
+            return netlink.element(first, netlink.data(uapi.NFTA_SET_ELEM_KEY_END, last))
+        # The kernel stores a simple interval as its first key, and the key after it if any.
+        after = (int.from_bytes(last) + 1).to_bytes(len(last) + 1)
+        is_end = netlink.number(uapi.NFTA_SET_ELEM_FLAGS, uapi.NFT_SET_ELEM_INTERVAL_END)
+        return netlink.element(first) + (b"" if after[0] else netlink.element(after[1:], is_end))
+
+    def _key(self, values: Iterable[str | int]) -> bytes:
+        parts = list(map(_pack, self.parts, values, strict=True))
+        return b"".join(each + bytes(-len(each) % 4) for each in parts) if parts[1:] else parts[0]
 
 
 def _pack(part: str, value: str | int) -> bytes:
     if isinstance(value, int):  # a port
-        return value.to_bytes(2, "big") + bytes(2)
+        return value.to_bytes(2)
     if part == "inet_proto":
-        return bytes((_PROTOCOLS[value], 0, 0, 0))
-    return pack(value)
+        return bytes([_PROTOCOLS[value]])
+    if part == "ifname":
+        return value.encode().ljust(_IFNAME_LEN, b"\0")
+    return bytes.fromhex(value.replace(":", "")) if part == "ether_addr" else pack(value)
 
 
-def _by_family(*parts: str, **more: Any) -> Mapping[Family, SetOf]:
+def by_family(*parts: str, **more: Any) -> Mapping[Family, SetOf]:
     """Return a set type for each address family. The part ``addr`` stands for an address in it."""
     return {
         family: SetOf(
-            tuple(part.replace("addr", f"ipv{family.version}_addr") for part in parts), **more
+            tuple(f"ipv{family.version}_addr" if part == "addr" else part for part in parts), **more
         )
         for family in Family
     }
 
 
-ADDRESSES: Final = _by_family("addr")
-BLOCKS: Final = _by_family("addr", interval=True)
-SENDERS: Final = _by_family("addr", timeout_s=10)
-SERVICES: Final = _by_family("addr", "inet_proto", "inet_service")
-PAIRS: Final = _by_family("addr", "addr")
+ADDRESSES: Final = by_family("addr")
+BLOCKS: Final = by_family("addr", interval=True)
+SENDERS: Final = by_family("addr", timeout_s=10)
+SERVICES: Final = by_family("addr", "inet_proto", "inet_service")
+PAIRS: Final = by_family("addr", "addr")
 #: The size exceeds what all pods can learn from DNS, because a rule fails if this set is full.
-USED_PAIRS: Final = _by_family("addr", "addr", timeout_s=50, size=1 << 22)
-PORT_ADDRESSES: Final = _by_family("ifname", "addr")
+USED_PAIRS: Final = by_family("addr", "addr", timeout_s=50, size=1 << 22)
+PORT_ADDRESSES: Final = by_family("ifname", "addr")
+PORT_BLOCKS: Final = by_family("ifname", "addr", interval=True)
+PORT_MACS: Final = SetOf(("ifname", "ether_addr"))
 PORT_NUMBERS: Final = SetOf(("inet_service",), interval=True)
 PORTS: Final = SetOf(("ifname",))
 
@@ -130,11 +159,12 @@ def _record(element: Element, changes: set[Element], opposite: set[Element]) -> 
 
 #: The type of a set, and its elements.
 Set = tuple[SetOf, frozenset[Element] | LiveSet]
+EMPTY: Final = frozenset[Element]()
 
 
 def _difference(
     known: frozenset[Element] | LiveSet, wanted: frozenset[Element] | LiveSet
-) -> tuple[Iterable[Element], Iterable[Element]]:
+) -> tuple[Collection[Element], Collection[Element]]:
     """Return the elements to delete from the kernel's set, and those to add."""
     if known is wanted:
         return (wanted.deleted, wanted.added) if isinstance(wanted, LiveSet) else ((), ())
@@ -155,10 +185,13 @@ class Table(msgspec.Struct, frozen=True):
 
     ``sets`` maps a set's name to its type and elements. ``maps`` maps a verdict map's name to its
     key type and its entries. Each entry maps a key to the name of the chain to jump to.
+
+    A table without chains does not exist in the kernel. A table without a name is a piece of a
+    table, and ``table | piece`` adds its sets and chains.
     """
 
-    family: str
-    name: str
+    family: str = ""
+    name: str = ""
     counters: frozenset[str] = frozenset()
     sets: Mapping[str, Set] = msgspec.field(default_factory=dict)
     maps: Mapping[str, tuple[SetOf, Mapping[str, str]]] = msgspec.field(default_factory=dict)
@@ -168,36 +201,72 @@ class Table(msgspec.Struct, frozen=True):
     def _where(self) -> Command:
         return {"family": self.family, "table": self.name}
 
+    def __or__(self, piece: Table) -> Table:
+        """Return this table with the sets and chains of ``piece``."""
+        sets, chains = {**self.sets, **piece.sets}, {**self.chains, **piece.chains}
+        return msgspec.structs.replace(self, sets=sets, chains=chains)
+
+    def changed_sets(self) -> list[LiveSet]:
+        """Return the live sets with changes that the kernel does not have yet."""
+        live = (each for _, each in self.sets.values() if isinstance(each, LiveSet))
+        return [each for each in live if each.added or each.deleted]
+
     def replace(self) -> list[Command]:
         """Return a transaction that creates this table, replacing any that exists."""
         named = {"table": {"family": self.family, "name": self.name}}
-        empty = Table(self.family, self.name)
-        return [{"add": named}, {"delete": named}, {"add": named}, *self.changes(empty)]
+        content = [{"add": named}, *self._additions(Table()), *self._verdicts(Table())]
+        return [{"add": named}, {"delete": named}, *(content if self.chains else ())]
 
     def changes(self, before: Table) -> list[Command]:
         """Return a transaction that turns the table ``before`` into this one."""
-        return [*self._additions(before), *self._verdicts(before), *self._removals(before)]
+        if bool(self.chains) != bool(before.chains):
+            return self.replace()
+        found = [*self._additions(before), *self._verdicts(before), *self._removals(before)]
+        return found and found + [self._command("flush", "set", name) for name in self._caches()]
+
+    def element_changes(self, before: Table) -> list[netlink.Message] | None:
+        """Return :meth:`changes` as netlink messages, or None if more than some elements differ."""
+        rest = self.sets.keys(), self.counters, self.maps, self.chains
+        if rest != (before.sets.keys(), before.counters, before.maps, before.chains):
+            return None
+        found: list[netlink.Message] = []
+        count = 0
+        for name, (kind, elements) in self.sets.items():
+            deleted, added = _difference(before.sets[name][1], elements)
+            if (count := count + len(deleted) + len(added)) > _NETLINK_MAX:
+                return None
+            if deleted or added:
+                found += netlink.set_elements(name, sorted(map(kind.pack, deleted)), add=False)
+                found += netlink.set_elements(name, sorted(map(kind.pack, added)))
+        return found and [*found, *map(netlink.flush_set, self._caches())]
+
+    def _caches(self) -> list[str]:
+        return [name for name, (kind, _) in self.sets.items() if kind.is_cache]
 
     def _additions(self, before: Table) -> Iterator[Command]:
         for name in sorted(self.counters - before.counters):
             yield self._command("add", "counter", name)
         for name, (kind, elements) in self.sets.items():
-            known: frozenset[Element] | LiveSet = frozenset()
-            if name in before.sets:
-                known = before.sets[name][1]
-            else:
+            _, known = before.sets.get(name, (kind, EMPTY))
+            deleted, added = _difference(known, elements)
+            if name not in before.sets:
                 yield self._command("add", "set", name, kind.command())
-            for verb, found in zip(("delete", "add"), _difference(known, elements), strict=True):
-                yield from self._elements(verb, name, map(kind.encode, found))
+            elif kind.interval and (deleted or added):
+                # Versions of nft differ in how they merge new intervals with those in the kernel.
+                yield self._command("flush", "set", name)
+                deleted, added = _difference(EMPTY, elements)
+            yield from self._elements("delete", name, map(kind.encode, deleted))
+            in_order = sorted(added) if kind.interval else added  # as nft lists them again
+            yield from self._elements("add", name, map(kind.encode, in_order))
         chains = before.chains
         new = {name: each for name, each in self.chains.items() if each != chains.get(name)}
         for name, (kind, _) in self.maps.items():
             if name not in before.maps:
                 yield self._command("add", "map", name, {**kind.command(), "map": "verdict"})
         for name, chain in new.items():
-            if name in chains:
+            if name in chains and chains[name].hook == chain.hook:
                 yield self._command("flush", "chain", name)
-            else:
+            else:  # If the hook has changed, the kernel refuses, and the table must be replaced.
                 yield self._command("add", "chain", name, chain.hook)
         for name, chain in new.items():
             for rule in chain.rules:
@@ -235,6 +304,13 @@ class Table(msgspec.Struct, frozen=True):
     def _elements(self, verb: str, name: str, elements: Iterable[Any]) -> Iterator[Command]:
         if found := list(elements):
             yield self._command(verb, "element", name, {"elem": found})
+
+
+def transaction(wanted: Sequence[Table], present: Sequence[Table] = ()) -> list[Command]:
+    """Return a transaction that turns ``present`` into ``wanted``, or else replaces the tables."""
+    if not present:
+        return [command for each in wanted for command in each.replace()]
+    return [one for new, old in zip(wanted, present, strict=True) for one in new.changes(old)]
 
 
 def name_in(family: Family, name: str) -> str:
