@@ -34,7 +34,7 @@ import msgspec
 
 from weftnet.base.timer_scale import scaled
 from weftnet.base.timers import last_tick
-from weftnet.contract.overlays import FAST_ACK, FAST_SILENCE
+from weftnet.contract.overlays import FAST_ACK, FAST_SILENCE, NO_FAST_HEARTBEATS
 from weftnet.router.connections.forwarder import TICK_S
 from weftnet.router.liveness import LinkStatus
 
@@ -126,13 +126,12 @@ class FastLink:
         return f"{symptom}; {cause}" if cause else symptom
 
     def _symptom(self, now: float) -> str:
+        stopped, never_received, not_heard = NO_FAST_HEARTBEATS
         if self.state is FastState.ON_HOLD and self._heard_us:
-            return "VXLAN heartbeats have stopped"
+            return stopped
         if self.state is FastState.TRYING and now - self._down_since < SLOW_HEARTBEAT_S:
             return "waiting for the first VXLAN heartbeats"
-        if self._received_at is None:
-            return "no VXLAN heartbeat received"
-        return "the peer receives no VXLAN heartbeats"
+        return never_received if self._received_at is None else not_heard
 
     @property
     def deadline(self) -> float:

@@ -60,10 +60,16 @@ def install(rules: HostRules = FULL) -> None:
     anyio.run(run)
 
 
-def found(*allowed: str) -> dict[str, str]:
-    checks = doctor.examine(DoctorOptions.of("weave", None, allowed))
-    assert all(check.remedy or check.state == OK for check in checks)
-    return {check.name: check.state for check in checks if check.state != OK}
+def examined(*allowed: str, **changes) -> list[Check]:
+    """Return the checks that do not pass."""
+    options = msgspec.structs.replace(DoctorOptions.of("weave", None, allowed), **changes)
+    checks = [each for each in doctor.examine(options) if each.state != OK]
+    assert all(check.remedy for check in checks)
+    return checks
+
+
+def found(*allowed: str, **changes) -> dict[str, str]:
+    return {check.name: check.state for check in examined(*allowed, **changes)}
 
 
 @pytest.mark.slow
@@ -124,10 +130,7 @@ def third_party(family: str, hook: str, rule: str) -> str:
 @in_new_netns
 def test_a_host_with_only_ipv6() -> None:
     def problems(*allowed: str) -> list[Check]:
-        options = DoctorOptions.of("weave", None, allowed)
-        plan = parse_plan("fd00:32::/56", "ipv6")
-        checks = doctor.examine(msgspec.structs.replace(options, plan=plan))
-        return [each for each in checks if each.state != OK]
+        return examined(*allowed, plan=parse_plan("fd00:32::/56", "ipv6"))
 
     sh(f"{WELL}; {IPV6_ONLY}")
     install(HostRules(has_prefix=True))
@@ -136,21 +139,22 @@ def test_a_host_with_only_ipv6() -> None:
     assert done.stdout.endswith("all is well\n")
     for fault, name in (
         ("echo 0 > /proc/sys/net/ipv6/conf/all/forwarding", "ip_forward"),
-        ("ip link set weave type bridge nf_call_ip6tables 0", "bridge-nf"),
         (third_party("bridge", "forward", "ether type ip6 drop"), "forward policy"),
         (third_party("inet", "forward", "meta nfproto ipv6 iifname weave drop"), "forward policy"),
     ):
         sh(fault)
         (check,) = problems()
         assert (check.name, check.state) == (name, "fail")
-        sh(check.remedy.rpartition("run: ")[2].partition(", and keep")[0])
+        sh(check.remedy.partition("run: ")[2] or check.remedy.split("'")[1])
+    sh("ip link set weave type bridge nf_call_ip6tables 0")
+    assert found(node={}, plan=parse_plan("fd00:32::/56", "ipv6")) == {"bridge-nf": "fail"}
     sh("ip route add fd00:32:0:5::/64 dev lo")
     (check,) = problems()
     assert check.remedy.endswith("--allow-overlap fd00:32:0:5::/64")
     assert problems("10.0.0.0/8", "fd00:32::/48") == []
     sh(third_party("ip6", "prerouting", "fib saddr . iif oif missing drop"))
     sh("nft delete table ip6 weave; echo 1 > /proc/sys/net/ipv6/conf/weave/disable_ipv6")
-    assert [each.name for each in problems("::/0")] == ["IPv6", "packet filter", "forward policy"]
+    assert [each.name for each in problems("::/0")] == ["forward policy", "IPv6"]
 
 
 def test_network_manager_is_looked_for_on_the_host(tmp_path: Path) -> None:
@@ -223,6 +227,10 @@ UPLINK = (
     "ip route add default dev eth.0"
 )
 NO_TAP = "ip link del vethwe-bridge"
+#: The checks of settings that a node corrects, so that they count only while a node runs.
+MAINTAINED = {
+    *("bridge", "spanning tree", "snooping", "accept_ra", "neighbours", "hairpin", "router's port")
+}
 BROKEN = [
     ("echo 0 > /proc/sys/net/ipv4/ip_forward", "ip_forward", "fail"),
     ("echo 0 > /proc/sys/net/ipv4/conf/weave/forwarding", "ip_forward", "fail"),
@@ -241,7 +249,6 @@ BROKEN = [
     ("bridge link set dev vethwe-bridge hairpin on", "hairpin", "fail"),
     ("bridge link set dev vethwe-bridge bcast_flood off", "router's port", "fail"),
     ("bridge link set dev vethwe-bridge isolated on", "router's port", "fail"),
-    ("nft flush chain ip weave input; nft delete chain ip weave input", "packet filter", "fail"),
     ("iptables-nft -P FORWARD DROP", "forward policy", "fail"),
     ("iptables-legacy -P FORWARD DROP", "forward policy", "fail"),
     ("iptables-legacy -t raw -A PREROUTING -s 10.0.0.0/8 -j DROP", "forward policy", "fail"),
@@ -262,27 +269,25 @@ def test_what_is_broken_is_found(damage: str, name: str, state: str) -> None:
     sh(WELL)
     install()
     sh(damage)
-    assert found() == {name: state}
-
-
-@pytest.mark.slow
-@in_new_netns
-def test_a_table_is_missed_only_while_a_node_runs() -> None:
-    sh(WELL)
-    assert found() == {}
-    assert [(each.name, each.state) for each in faults()] == [("packet filter", "warn")]
-
-
-@pytest.mark.slow
-@in_new_netns
-def test_the_nat_chain_is_needed_only_for_masquerade() -> None:
-    sh(WELL)
-    address = IPv4Interface("10.32.0.1/12")
-    for exposed in ((), (Exposed(address, masquerade=False),), (Exposed(address),)):
-        install(HostRules(exposed=exposed))
+    if name in MAINTAINED or "policy drop" in damage or "-P FORWARD" in damage:
         assert found() == {}
-    sh("nft flush chain ip weave postrouting; nft delete chain ip weave postrouting")
-    assert found() == {"packet filter": "fail"}
+        assert found(node={}) == {name: state}
+    else:
+        assert found() == {name: state}
+
+
+@pytest.mark.slow
+@in_new_netns
+def test_a_running_node_has_the_word_on_what_it_checks_itself() -> None:
+    sh(f"{WELL}; {ROUTE}; echo 0 > /proc/sys/net/ipv4/ip_forward")
+    assert found(has_served=True) == {"ip_forward": "fail", "overlap": "fail"}
+    assert "--ipalloc-range" not in str(examined(has_served=True))
+    assert faults() == []
+    off = NodeWarning(WarningCode.FORWARDING_DISABLED, "it is off", "turn it on")
+    report = {"WarningDetails": [off.record()]}
+    options = DoctorOptions("weave", IPv4Network("10.32.0.0/12"), node=report)
+    checks = [each for each in doctor.examine(options) if each.name == "ip_forward"]
+    assert checks == [Check("ip_forward", "fail", off.text, off.remedy, off.code)]
 
 
 @pytest.mark.slow
@@ -300,14 +305,10 @@ def test_joined_bridges() -> None:
     loop = NodeWarning(WarningCode.LAN_LOOP, "bridge lan is not joined", remedy, "vethwebllan")
     (check,) = faults(loop, NodeWarning(WarningCode.NO_PASSWORD, "no password", "give one"))
     assert (check.name, check.state, check.remedy) == ("joined LANs", "fail", remedy)
-    # it is named as the reason why another bridge is not joined
-    sh("bridge link set dev vethwebllan state 3")
-    other = NodeWarning(WarningCode.LAN_LOOP, "vethwebllan joins it, too", subject="vethweblan2")
-    assert [check.name for check in faults(other)] == ["node"]
     sh("bridge link set dev vethwebllan state 3; nft delete table bridge weave")
-    assert found() == {"advertisements": "fail"}
+    assert found(node={}) == {"advertisements": "fail"}
     sh("echo 0 > /proc/sys/net/ipv6/conf/lan/accept_ra")
-    assert found() == {}
+    assert found(node={}) == {}
 
 
 @in_new_netns
@@ -326,9 +327,9 @@ def test_bridge_netfilter() -> None:
     install()
     sh("ip link set weave type bridge nf_call_iptables 0")
     sh("echo 0 > /proc/sys/net/bridge/bridge-nf-call-iptables")
-    assert found() == {"bridge-nf": "fail"}
+    assert found(node={}) == {"bridge-nf": "fail"}
     sh("echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables")
-    assert found() == {}
+    assert found(node={}) == {}
 
 
 @pytest.mark.slow
@@ -364,9 +365,9 @@ def test_a_gateway_of_the_nodes_own_is_no_overlap() -> None:
     # the node has opened the chain for its own bridge only, so far
     sh("iptables-nft -P FORWARD DROP")
     install()
-    assert found() == {"forward policy": "fail"}
+    assert found(node={}) == {"forward policy": "fail"}
     install(HostRules(bridge="storage"))
-    assert found() == {}
+    assert found(node={}) == {}
     sh("ip addr add 10.42.0.1/16 dev storage")
     assert found() == {"overlap": "fail"}
 
@@ -459,13 +460,11 @@ def test_the_remedies_for_network_managers_need_no_file_of_ours(tmp_path: Path) 
 def faults(*warnings):
     """Return the checks that do not pass while the running node has these warnings."""
     report = {"WarningDetails": [each.record() for each in warnings]}
-    checks = doctor.examine(DoctorOptions("weave", IPv4Network("10.32.0.0/12"), node=report))
-    return [each for each in checks if each.state != OK]
+    return examined(node=report, has_served=True)
 
 
 def test_every_fault_of_the_node_is_shown():
     codes = [code for code in WarningCode if code.severity is not Severity.INFO]
     given = [NodeWarning(code, text) for code in codes for text in ("one", "another")]
-    report = {"WarningDetails": [each.record() for each in given]}
-    shown = [(each.code, each.detail) for each in reported._node_warnings(report, [])]
+    shown = [(each.code, each.detail) for each in reported.with_warnings([], given)]
     assert shown == [(each.code, each.text) for each in given]

@@ -2,7 +2,8 @@
 
 If the doctor's remedy is a command, the test runs it while the firewall or the VPN is still in
 place. In that case, the code after ``yield`` removes nothing from the faulty host, so that the test
-proves that the remedy works.
+proves that the remedy works. A ban is lifted only after traffic flows again, since the doctor warns
+as long as the host cannot dial its peer.
 """
 
 from __future__ import annotations
@@ -65,6 +66,7 @@ async def ban_in_a_set(scene: Scene) -> Staged:
     )
     yield
     await scene.traffic.until_flowing()
+    await scene.faulty.sh("nft flush set ip bans banned")
 
 
 async def ban_by_a_rule(scene: Scene) -> Staged:
@@ -75,6 +77,7 @@ async def ban_by_a_rule(scene: Scene) -> Staged:
     )
     yield
     await scene.traffic.until_flowing()
+    await scene.faulty.sh("iptables -F f2b-recidive")
 
 
 async def flushed_ruleset(scene: Scene) -> Staged:

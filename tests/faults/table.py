@@ -214,11 +214,12 @@ _PROCESSES = {
 }
 
 
-def _ports(state: Literal["warn", "fail"], cause: str, runs: str = "nft insert") -> Finding:
-    return Finding(state, "ports", cause, runs=runs)
+def _ports(cause: str, runs: str = "nft insert") -> Finding:
+    return Finding("warn", "ports", cause, runs=runs, advice="security group")
 
 
-_INBOUND = "inet mine input: its policy blocks inbound TCP 7783, UDP 7783"
+_INBOUND = _ports(r"TCP 7783 is closed to h1 \(10.99.0.1\)")
+_NO_DIAL = r"this host cannot dial (h1|10.99.0.1) \(10.99.0.1:7783"
 _TO_PEER = "h1 is unreachable: the kernel routes 10.99.0.1 by tun0"
 
 _NETWORK = {
@@ -226,21 +227,21 @@ _NETWORK = {
         Fault(
             "ports-closed-inbound",
             partial(network.closed_ports, "input"),
-            _ports("warn", _INBOUND),
+            _INBOUND,
             daily=False,
         ),
         Fault(
             "ports-closed-outbound",
             partial(network.closed_ports, "output"),
-            _ports("warn", "inet mine output: its policy blocks outbound TCP 7783, UDP 7783"),
+            _ports(_NO_DIAL),
         ),
     ),
     "two hosts close the ports inbound, and one node restarts": (
         Fault(
             "ports-closed-on-both-hosts",
             network.closed_ports_on_both_hosts,
-            _ports("fail", _INBOUND),
-            at_first=_ports("warn", _INBOUND),
+            _ports(_NO_DIAL),
+            at_first=_INBOUND,
             stops=(REMOTE,),
         ),
     ),
@@ -248,13 +249,13 @@ _NETWORK = {
         Fault(
             "ban-in-a-set",
             network.ban_in_a_set,
-            _ports("fail", "'ip saddr @banned drop' blocks inbound .* from .*10.99.0.1"),
+            _ports(_NO_DIAL),
             stops=(REMOTE,),
         ),
         Fault(
             "ban-by-a-rule",
             network.ban_by_a_rule,
-            _ports("fail", "f2b-recidive: the rule '-s 10.99.0.1/32 -j REJECT", "iptables"),
+            _ports(_NO_DIAL, "iptables"),
             stops=(REMOTE,),
         ),
     ),

@@ -51,9 +51,9 @@ def test_the_module_is_loaded_for_our_bridge_alone(
     netfilter = BridgeNetfilter(settings)
     modprobe(tmp_path, 'echo "modprobe: FATAL: Module br_netfilter not found." >&2; exit 1')
     netfilter.repair()
-    assert "(modprobe: FATAL: Module br_netfilter not found.)" in netfilter.problem
-    assert "services" in netfilter.problem
-    assert "run 'modprobe br_netfilter'" in netfilter.problem
+    assert "(modprobe: FATAL: Module br_netfilter not found.)" in str(netfilter.problem)
+    assert "services" in str(netfilter.problem)
+    assert "run 'modprobe br_netfilter'" in str(netfilter.problem)
 
     names = ("bridge-nf-call-iptables", "bridge-nf-call-ip6tables")
     made = "; ".join(f"echo 1 > {settings}/{name}" for name in names)
@@ -62,7 +62,7 @@ def test_the_module_is_loaded_for_our_bridge_alone(
     assert netfilter.problem
     netfilter = BridgeNetfilter(settings)
     netfilter.repair()
-    assert netfilter.problem == ""
+    assert netfilter.problem is None
     assert [(settings / name).read_text() for name in names] == ["0", "0"]
     # what somebody else has decided stays
     (settings / names[0]).write_text("1")

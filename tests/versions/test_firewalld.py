@@ -12,7 +12,7 @@ import shlex
 import pytest
 
 from tests.netns.firewalld import Firewalld
-from tests.netns.host.firewalld_checks import check_denies_hold
+from tests.netns.host.firewalld_checks import check_closed_ports, check_denies_hold
 from tests.netns.support import netns
 from tests.versions.nft_programs import unpack
 from tests.versions.programs import STORE
@@ -33,3 +33,4 @@ async def test_denies_hold(owner, tmp_path, monkeypatch):
     monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
     table = await check_denies_hold(Firewalld(root, python, owner))
     assert ("weft weave" in table) == (owner == "no")
+    await check_closed_ports(Firewalld(root, python, owner))

@@ -145,7 +145,7 @@ add_needs() {
         need_docker
         optional+=(bind9-dnsutils:dig ebtables ipset:ipset musl-tools:musl-gcc tcpdump:tcpdump 'user-mode-linux?')
         optional+=(dbus-daemon:dbus-daemon python3-dbus python3-gi python3-nftables) # for firewalld
-        unpacked+=(fail2ban ufw firewalld python3-firewall systemd:systemd-analyze systemd-resolved 'libsystemd-shared?')
+        unpacked+=(ufw firewalld python3-firewall systemd:systemd-analyze systemd-resolved 'libsystemd-shared?')
         ;;
     test-daily)
         add_needs test

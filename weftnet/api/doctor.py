@@ -20,7 +20,7 @@ from starlette.routing import Route
 from weftnet.api.routing import JSON, route
 from weftnet.api.views.printable import json_bytes
 
-Prove = Callable[[], Awaitable[list[dict[str, str]]]]
+Prove = Callable[[], Awaitable[list[dict[str, object]]]]
 
 
 def routes(prove: Prove | None) -> list[Route]:

@@ -40,6 +40,12 @@ FAST_ACK: Final = 0
 FAST_OFFER: Final = 1
 #: Heartbeats have stopped.
 FAST_SILENCE: Final = 2
+#: The reasons that a report gives for a link whose VXLAN heartbeats are lost.
+NO_FAST_HEARTBEATS: Final = (
+    "VXLAN heartbeats have stopped",
+    "no VXLAN heartbeat received",
+    "the peer receives no VXLAN heartbeats",
+)
 #: The VXLAN port is the sleeve's port plus this offset.
 VXLAN_PORT_STEP: Final = 1
 #: The first and the longest interval at which a host without the fast path checks for it again.

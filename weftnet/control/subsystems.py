@@ -188,7 +188,7 @@ class Subsystems:
     async def _ping(self, request: PingRequest, emit: Emit) -> None:
         await self._ping_service().ping(request, emit)
 
-    async def _prove(self) -> list[dict[str, str]]:
+    async def _prove(self) -> list[dict[str, object]]:
         from weftnet.control.proofs.local_host import Parts
         from weftnet.control.proofs.service import prove
 
@@ -196,6 +196,6 @@ class Subsystems:
             return list(filter(self.containers.ports.is_connected, local.running()))
 
         files, local = self.containers.attachments.host.files, self._container_host
-        ask, has_policy = self.peer_queries.ask, self.options.kubernetes or self.options.expect_npc
-        parts = Parts(self.store, self.host, files, connected, local.audit, ask, has_policy)
+        queries, has_policy = self.peer_queries, self.options.kubernetes or self.options.expect_npc
+        parts = Parts(self.store, self.host, files, connected, local.audit, queries, has_policy)
         return await prove(self._ping_service().look, parts)

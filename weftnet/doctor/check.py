@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -18,13 +18,27 @@ CONTAINERS: Final = "containers"
 _NAME_LEN: Final = 16
 
 
+class Opening(msgspec.Struct, frozen=True, rename="pascal"):
+    """Traffic that this host's firewall has to accept.
+
+    ``ports`` has a port or a range for each protocol. The packets come from an address such as
+    ``source``, or from the containers on ``bridge``. With ``outbound``, they also have to leave.
+    """
+
+    ports: dict[str, str]
+    source: str = ""
+    bridge: str = ""
+    outbound: bool = False
+
+    def __str__(self) -> str:
+        return " and ".join(f"{protocol.upper()} {each}" for protocol, each in self.ports.items())
+
+
 class Check(msgspec.Struct, frozen=True):
     """The result of one check. ``remedy`` is empty if the operator need not do anything.
 
     ``code`` is the warning code under which a running node reports the same fault.
-    ``is_repairable`` is true if a node corrects the fault when it starts. ``is_suspect`` marks a
-    firewall rule whose effect is unknown. Such a rule becomes a warning only if containers cannot
-    reach each other.
+    ``opening`` is the traffic for which the remedy is to get a firewall's command.
     """
 
     name: str
@@ -32,8 +46,7 @@ class Check(msgspec.Struct, frozen=True):
     detail: str
     remedy: str = ""
     code: WarningCode | None = None
-    is_repairable: bool = False
-    is_suspect: bool = False
+    opening: Opening | None = None
 
     @classmethod
     def of(cls, name: str, warning: NodeWarning) -> Check:
@@ -42,29 +55,11 @@ class Check(msgspec.Struct, frozen=True):
         return cls(name, state, warning.text, warning.remedy, warning.code)
 
     @classmethod
-    def from_record(cls, record: Mapping[str, str]) -> Check:
-        """Parse the output of :meth:`record`. A warning code that this release lacks is dropped."""
+    def from_record(cls, record: Mapping[str, Any]) -> Check:
+        """Parse the output of :meth:`api_record`. A code that this release lacks is dropped."""
         code = next((each for each in WarningCode if each == record["Code"]), None)
-        return cls(record["Name"], record["State"], record["Detail"], record["Remedy"], code)
-
-    def repairable(self) -> Check:
-        """Return a copy that is marked as a fault which a starting node corrects."""
-        return msgspec.structs.replace(self, is_repairable=True)
-
-    def suspected(self) -> Check:
-        """Turn the check of a suspect firewall rule into a warning.
-
-        Call this if containers cannot reach each other.
-        """
-        if not self.is_suspect:
-            return self
-        return Check(self.name, WARN, self.detail, "check whether it drops the containers' packets")
-
-    def before_launch(self) -> Check:
-        """Turn a repairable fault into OK. Call this if no node has started on the host yet."""
-        if self.state == OK or not self.is_repairable:
-            return self
-        return Check(self.name, OK, f"{self.detail}; weft launch corrects that")
+        found = msgspec.convert(record.get("Opening"), Opening | None)
+        return cls(record["Name"], record["State"], record["Detail"], record["Remedy"], code, found)
 
     def lines(self) -> list[str]:
         """Return the check as text for people, with the remedy on a line of its own."""
@@ -87,18 +82,21 @@ class Check(msgspec.Struct, frozen=True):
             "Code": self.code or "",
         }
 
+    def api_record(self) -> dict[str, object]:
+        """Return the check as the node sends it to ``weft doctor``."""
+        return {**self.record(), "Opening": msgspec.to_builtins(self.opening)}
 
-def either(
-    good: bool,
-    name: str,
-    yes: str,
-    no: str,
-    otherwise: str,
-    remedy: str,
-    code: WarningCode | None = None,
-) -> Check:
+
+def either(good: bool, name: str, yes: str, no: str, otherwise: str, remedy: str) -> Check:
     """Return a passed check with the detail ``yes`` if ``good`` is true.
 
     If ``good`` is false, the check has the state ``otherwise``, the detail ``no`` and the remedy.
     """
-    return Check(name, OK, yes) if good else Check(name, otherwise, no, remedy, code)
+    return Check(name, OK, yes) if good else Check(name, otherwise, no, remedy)
+
+
+def drifted(name: str, state: str, detail: str, remedy: str, *, has_node: bool) -> Check:
+    """Return the check of a wrong setting that a node maintains. Without a node it is no fault."""
+    if has_node:
+        return Check(name, state, detail, remedy)
+    return Check(name, OK, f"{detail}; weft launch corrects that")

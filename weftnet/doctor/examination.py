@@ -1,9 +1,11 @@
 """The checks that ``weft doctor`` makes of the host: everything there that a node depends on.
 
-The checks change nothing and need no running node. The checks that a running node makes itself are
-in :mod:`weftnet.control.proofs`. ``fail`` means that the network cannot work in this state.
-``warn`` means that it will not work well, or not for all containers. Before the first launch, a
-fault that the launch corrects is reported as ``ok``.
+The checks change nothing and need no running node. ``fail`` means that the network cannot work in
+this state. ``warn`` means that it will not work well, or not for all containers.
+
+Whatever a node checks itself has one function, which returns warnings. If a node runs, the doctor
+prints that node's warnings. Otherwise it calls the same functions. The tests in which a running
+node sends packets are in :mod:`weftnet.control.proofs`.
 
 Ref: docs/reference/host.md#bridge-settings, docs/protocol/packet-filter.md#tables,
 docs/internals/testing.md#weave-nets-smoke-tests, docs/protocol/packet-filter.md#kernel-facts.
@@ -12,7 +14,6 @@ docs/internals/testing.md#weave-nets-smoke-tests, docs/protocol/packet-filter.md
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from ipaddress import IPv4Network
 from pathlib import Path
@@ -26,12 +27,13 @@ from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.base.ip import Family, Network
 from weftnet.base.threads import run_in_thread
 from weftnet.base.user_namespace import in_user_namespace
-from weftnet.contract.warnings import WarningCode, from_report
-from weftnet.doctor.check import CONTAINERS, FAIL, OK, WARN, Check, either
+from weftnet.contract.warnings import NodeWarning, WarningCode, from_report
+from weftnet.doctor.check import CONTAINERS, FAIL, OK, WARN, Check, drifted, either
 from weftnet.doctor.kubernetes import examine_cluster
 from weftnet.doctor.lans import examine_lans
 from weftnet.doctor.managers import examine_managers
-from weftnet.doctor.reported import with_report
+from weftnet.doctor.openings import untested, with_command
+from weftnet.doctor.reported import examine_report, with_warnings
 from weftnet.doctor.weave_docker import examine_docker, examine_docker_host, examine_docker_version
 from weftnet.host import bridge as bridges
 from weftnet.host import overlap
@@ -48,26 +50,20 @@ from weftnet.host.firewall import (
 from weftnet.host.firewall.chain_analysis import Scope
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.firewall import try_rules
-from weftnet.host.needed_settings import closed_forwarding, kernel_tables, sysctl
-from weftnet.host.overlap import third_party_routes
+from weftnet.host.needed_settings import kernel_tables, sysctl, warnings_of
+from weftnet.host.range_watch import range_warnings
 from weftnet.linux import kernel
 from weftnet.linux.devices import FAST_DATAPATH, PACKET_END, PORT
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import legacy_in_use
 from weftnet.linux.packet_filter.nft_parts import Part
 from weftnet.linux.settings.forwarding import uplinks
-from weftnet.linux.settings.ipv6 import ipv6_problem, kernel_families
 from weftnet.migration import leftovers
 from weftnet.options.common import DEFAULT_RANGE, PROC
 from weftnet.options.node import LaunchOptions
 
 _REACHABLE_MS: Final = "5000"
-#: Time to wait before checking again, so that a node that has just started can repair its bridge
-#: and its rules.
-_REPAIR_S: Final = 1.0
-#: The remedy if a route overlaps the allocation range after a node has run here. It does not
-#: suggest another range, because the node would then lose its addresses and its peers.
-_KEEP_RANGE: Final = "remove the route, or accept it with the node's option --allow-overlap"
+_MAINTAINED: Final = "the node corrects that within a minute; if it does not, see the node's log"
 
 
 class DoctorOptions(msgspec.Struct, frozen=True):
@@ -78,6 +74,7 @@ class DoctorOptions(msgspec.Struct, frozen=True):
         allowed: networks whose routes are allowed to overlap the range.
         files: translates paths of the host into the paths that this process sees.
         node: the JSON report of the node that runs on this host, or None if no node runs.
+        proofs: the checks of the node's processes and options, and those that the node has made.
         api: the addresses of the node's HTTP API.
         plan: the IPv6 prefix, and the address families for which the host is checked.
         launch: the node's options.
@@ -90,6 +87,7 @@ class DoctorOptions(msgspec.Struct, frozen=True):
     allowed: tuple[Network, ...] = ()
     files: HostFiles = msgspec.field(default_factory=HostFiles)
     node: dict[str, Any] | None = None
+    proofs: tuple[Check, ...] = ()
     api: tuple[str, ...] = ()
     plan: AddressPlan = IPV4_ONLY
     launch: LaunchOptions = msgspec.field(default_factory=LaunchOptions)
@@ -115,33 +113,21 @@ class DoctorOptions(msgspec.Struct, frozen=True):
 
 def examine(options: DoctorOptions) -> list[Check]:
     """Run all checks in order. A check that cannot be made reports the reason. Blocking."""
-    checks = anyio.run(_examine, options)
-    if options.node is not None and any(
-        check.is_repairable and check.state != OK for check in checks
-    ):
-        time.sleep(_REPAIR_S)
-        return anyio.run(_examine, options)
-    return checks
-
-
-def with_node(node_checks: list[Check], host_checks: list[Check]) -> list[Check]:
-    """Merge the node's checks with the host's, omitting host checks with the same warning code."""
-    explained = {check.code for check in node_checks} - {None}
-    if any(check.name == CONTAINERS and check.state != OK for check in node_checks):
-        host_checks = [check.suspected() for check in host_checks]
-    return [*node_checks, *(check for check in host_checks if check.code not in explained)]
+    return anyio.run(_examine, options)
 
 
 async def _examine(options: DoctorOptions) -> list[Check]:
+    checks = list(options.proofs)
     if problem := kernel.version_problem():
-        return [Check("kernel", FAIL, problem, "boot a newer kernel")]
-    checks = [_privilege(), *_ipv6(options), *_forwarding(options), _tun(), _bridge_netfilter()]
-    checks += _kernel_tables()
+        return [*checks, Check("kernel", FAIL, problem, "boot a newer kernel")]
+    if options.node is None:
+        checks.append(untested(options.launch.port, "no node responds"))
+    checks += [_privilege(), _tun(), *_without_warnings(options)]
     checks += examine_managers(options.files, options.bridge)
     checks += await _guarded("bridge", _bridge, options)
     checks += await _guarded("joined LANs", _lans, options)
     checks += await _guarded("predecessor", _predecessor, options)
-    checks += await _guarded("packet filter", _packet_filter, options)
+    checks.append(_packet_filter(options))
     if nft.have_nft():  # these checks need nft
         if problem := nft.version_problem(await nft.version()):
             checks.append(Check("nft", WARN, problem, "upgrade nftables"))
@@ -153,32 +139,40 @@ async def _examine(options: DoctorOptions) -> list[Check]:
     if options.node is None or options.node.get("DockerDriver"):
         checks += examine_docker_version(options.files)
     checks += examine_docker_host(os.environ, options.api)
-    overlaps = {WarningCode.RANGE_OVERLAP, WarningCode.RANGE_INSIDE_ROUTE}
-    # Skip the overlap check if the running node has reported an overlap itself, because a node in a
-    # pod words the remedy for a cluster.
-    is_reported = not overlaps.isdisjoint(each.code for each in from_report(options.node or {}))
-    if not (is_reported and options.has_own_range):
-        checks += await _guarded("overlap", _overlap, options)
     checks += examine_cluster(options.files, options.plan.ranges(options.range_), os.environ)
-    node = options.node
-    if await _is_before_launch(options):
-        checks = [each.before_launch() for each in checks]
-    return checks if node is None else with_report(node, checks)
+    checks += examine_report(options.node or {})
+    return [await with_command(each) for each in with_warnings(checks, [*_warnings(options)])]
 
 
-async def _is_before_launch(options: DoctorOptions) -> bool:
-    """Return whether no node has started since the host booted.
-
-    A node leaves its bridge and its nftables table behind, so their absence is the evidence.
-    """
+def _warnings(options: DoctorOptions) -> Iterator[NodeWarning]:
+    """Yield the warnings of the running node, or else those that a node would have."""
+    ranges = options.plan.ranges(options.range_)
+    is_new_range = not (options.has_served and options.has_own_range)
     if options.node is not None:
-        return False
-    try:
-        if await run_in_thread(bridges.read, options.bridge) is None:
-            return True
-        return await nft.list_table(Family.IPV4.nft, ruleset.table_name(options.bridge)) is None
-    except PlatformError:  # Another check reports this error.
-        return False
+        yield from from_report(options.node)
+    else:
+        yield from warnings_of(options.bridge, options.plan.families)
+        if not (bridge_netfilter.is_loaded() or bridge_netfilter.is_loadable()):
+            yield bridge_netfilter.missing("modprobe does not find it")
+        if not is_new_range:
+            yield from range_warnings(ranges, options.bridge, options.allowed, {})
+    # Only the launch's check suggests other ranges, with which a node would lose its addresses.
+    for range_ in ranges if is_new_range else ():
+        try:
+            overlap.check_range(range_, overlap.third_party_routes(options.bridge), options.allowed)
+        except overlap.OverlapError as err:
+            yield NodeWarning(WarningCode.RANGE_OVERLAP, err.detail, err.remedy)
+
+
+def _without_warnings(options: DoctorOptions) -> Iterator[Check]:
+    """Yield the checks that pass unless one of :func:`_warnings` replaces them."""
+    if Family.IPV6 in options.plan.families:
+        yield Check("IPv6", OK, "enabled")
+    yield Check("ip_forward", OK, "the host forwards packets, if its containers need that")
+    yield Check(bridge_netfilter.MODULE, OK, "the kernel has this module")
+    yield from (Check(table.what, OK, table.detail) for table in kernel_tables())
+    for range_ in options.plan.ranges(options.range_):
+        yield Check("overlap", OK, f"no route of this host into {range_}")
 
 
 async def _guarded(
@@ -201,35 +195,6 @@ def _privilege() -> Check:
     return Check("privilege", WARN, "not root: some checks see nothing", "run weft doctor as root")
 
 
-def _ipv6(options: DoctorOptions) -> list[Check]:
-    if Family.IPV6 not in options.plan.families:
-        return []
-    if problem := ipv6_problem(options.bridge):
-        return [Check("IPv6", FAIL, problem.detail, problem.remedy, WarningCode.IPV6_DISABLED)]
-    return [Check("IPv6", OK, "enabled")]
-
-
-def _forwarding(options: DoctorOptions) -> list[Check]:
-    name = "ip_forward"
-    code, closed = (
-        WarningCode.FORWARDING_DISABLED,
-        [*closed_forwarding(options.bridge, options.plan.families)],
-    )
-    if closed and options.node and code not in (each.code for each in from_report(options.node)):
-        return [Check(name, OK, f"{closed[0][0]} is 0, so the host is no gateway")]
-    found = [
-        Check(
-            name,
-            FAIL,
-            f"{setting} is 0: {effect}",
-            f"{command}, and keep it in /etc/sysctl.d",
-            code,
-        )
-        for setting, effect, command in closed
-    ]
-    return found or [Check(name, OK, "the host forwards packets")]
-
-
 def _tun(device: Path = Path("/dev/net/tun")) -> Check:
     if device.exists():
         return Check("tun", OK, f"{device} is there")
@@ -242,35 +207,6 @@ def _tun(device: Path = Path("/dev/net/tun")) -> Check:
     )
 
 
-def _bridge_netfilter() -> Check:
-    name = bridge_netfilter.MODULE
-    check = either(
-        bridge_netfilter.is_loaded(),
-        name,
-        "the kernel module is loaded",
-        f"the kernel module is not loaded, so these do not work: {bridge_netfilter.LACKING}",
-        FAIL,
-        bridge_netfilter.REMEDY,
-        WarningCode.BRIDGE_NETFILTER_MISSING,
-    )
-    return check.repairable() if check.state != OK and bridge_netfilter.is_loadable() else check
-
-
-def _kernel_tables() -> Iterator[Check]:
-    """Compare with their limits the kernel tables that grow with the number of containers."""
-    for table in kernel_tables():
-        detail = table.detail
-        yield either(
-            not table.is_nearly_full,
-            table.what,
-            detail,
-            detail,
-            FAIL,
-            table.remedy,
-            WarningCode.KERNEL_TABLE_FULL,
-        )
-
-
 async def _bridge(options: DoctorOptions) -> list[Check]:
     name = options.bridge
     state = await run_in_thread(bridges.read, name)
@@ -279,70 +215,32 @@ async def _bridge(options: DoctorOptions) -> list[Check]:
     if state.kind != "bridge":
         remedy = "the network needs a bridge: name another with --weave-bridge"
         return [Check("bridge", FAIL, f"{name} is a {state.kind or 'plain link'}", remedy)]
-    restart = "weft launch corrects it"
-    checks = [
-        either(state.up, "bridge", f"{name} is up", f"{name} is down", FAIL, restart),
-        either(
-            not state.stp,
-            "spanning tree",
-            "off",
-            "on: a new port forwards nothing for 30 s",
-            WARN,
-            f"ip link set {name} type bridge stp_state 0",
-        ),
-        either(
-            not state.snooping,
-            "snooping",
-            "multicast reaches every host",
-            "on: if the network has a querier, multicast stays on this host",
-            WARN,
-            f"ip link set {name} type bridge mcast_snooping 0",
-        ),
-        either(
-            all(_notices_moves(name, family) for family in options.plan.families),
-            "neighbours",
-            "moved containers are noticed soon",
-            "the bridge keeps old neighbour entries too long: moved containers are noticed late",
-            WARN,
-            restart,
-        ),
+    families = options.plan.families
+    is_slow = not all(_notices_moves(name, family) for family in families)
+    # For each setting: its check, whether it is wrong, the state then, and both details.
+    settings = [
+        ("bridge", not state.up, FAIL, f"{name} is up", f"{name} is down"),
+        ("spanning tree", state.stp, WARN, "off", "on: a new port forwards nothing for 30 s"),
+        ("snooping", state.snooping, WARN, "off", "on: multicast may stay on this host"),
+        ("neighbours", is_slow, WARN, "entries expire soon", "moved containers are noticed late"),
     ]
-    # If br_netfilter is not loaded, _bridge_netfilter() reports that instead.
-    for family in options.plan.families if bridge_netfilter.is_loaded() else ():
+    # If br_netfilter is not loaded, its own check reports that instead.
+    for family in families if bridge_netfilter.is_loaded() else ():
         tool = bridges.FILTERS[family]
-        checks.append(
-            either(
-                state.filters(family),
-                "bridge-nf",
-                f"{tool} sees bridged packets",
-                f"{tool} does not see bridged packets: Services and network policy fail between"
-                " pods of one node",
-                FAIL,
-                f"ip link set {name} type bridge nf_call_{tool} 1",
-            )
-        )
+        sees, misses = (f"{tool} {verb} bridged packets" for verb in ("sees", "does not see"))
+        settings.append(("bridge-nf", not state.filters(family), FAIL, sees, misses))
     if state.port_hairpin is not None:
-        checks.append(
-            either(
-                not state.port_hairpin,
-                "hairpin",
-                f"off for {PORT}",
-                f"hairpin mode is on for {PORT}: frames come back to the router",
-                FAIL,
-                f"bridge link set dev {PORT} hairpin off",
-            )
-        )
-        checks.append(
-            either(
-                not state.port_wrong,
-                "router's port",
-                f"{PORT} passes every frame",
-                f"{PORT} does not pass every frame",
-                FAIL,
-                f"bridge link set dev {PORT} {' '.join(state.port_wrong)}",
-            )
-        )
-    return [each.repairable() for each in checks]
+        needs = f"{PORT} does not pass every frame; it needs: {' '.join(state.port_wrong)}"
+        settings += [
+            ("hairpin", state.port_hairpin, FAIL, f"off for {PORT}", f"on for {PORT}"),
+            ("router's port", bool(state.port_wrong), FAIL, f"{PORT} passes every frame", needs),
+        ]
+    return [
+        drifted(check, result, wrong, _MAINTAINED, has_node=options.node is not None)
+        if is_wrong
+        else Check(check, OK, right)
+        for check, is_wrong, result, right, wrong in settings
+    ]
 
 
 def _notices_moves(bridge: str, family: Family) -> bool:
@@ -351,8 +249,8 @@ def _notices_moves(bridge: str, family: Family) -> bool:
 
 
 async def _lans(options: DoctorOptions) -> list[Check]:
-    reported = None if options.node is None else from_report(options.node)
-    return await examine_lans(await _overlay(options, options.bridge), reported)
+    overlay = await _overlay(options, options.bridge)
+    return await examine_lans(overlay, has_node=options.node is not None)
 
 
 async def _predecessor(_: DoctorOptions) -> list[Check]:
@@ -377,19 +275,15 @@ async def _predecessor(_: DoctorOptions) -> list[Check]:
     return [Check(name, OK, "no port of another router is left")]
 
 
-async def _packet_filter(options: DoctorOptions) -> list[Check]:
+def _packet_filter(options: DoctorOptions) -> Check:
+    """Report on the node's own tables. A running node verifies them, and warns of any fault."""
+    name = "packet filter"
     if not nft.have_nft():
         detail = "nft is not installed, so no packet filter can be checked"
-        return [Check("packet filter", FAIL, detail, "install nftables")]
+        return Check(name, FAIL, detail, "install nftables")
     if not _manages_rules(options):
-        return [Check("packet filter", OK, "the node has no rules of its own")]
-    checks = [await _table(options.bridge, Family.IPV4)]
-    # The IPv6 table protects the router's TCP and UDP ports even if the overlay has no IPv6 prefix.
-    # In that case the table is reported only if it has a fault.
-    if checks[0].state != WARN and Family.IPV6 in kernel_families():
-        check = await _table(options.bridge, Family.IPV6)
-        checks += [check] if check.state != OK or options.plan.prefix is not None else []
-    return checks
+        return Check(name, OK, "the node has no rules of its own")
+    return Check(name, OK, "the node keeps its rules applied while it runs")
 
 
 def _manages_rules(options: DoctorOptions) -> bool:
@@ -416,27 +310,6 @@ async def _nftables(options: DoctorOptions) -> list[Check]:
     return [*checks, *notes] or [Check(name, OK, "the kernel takes the node's rules")]
 
 
-async def _table(bridge: str, family: Family) -> Check:
-    table = f"{family.nft} {ruleset.table_name(bridge)}"
-    listing = await nft.list_table(family.nft, ruleset.table_name(bridge))
-    if listing is None:
-        detail = f"there is no table {table}"
-        return Check("packet filter", WARN, detail, "weft launch installs it").repairable()
-    needed = {"forward", "input"}
-    is_exposed = any(comment.startswith("exposed ") for _, comment in nft.comments(listing))
-    if is_exposed and not nft.elements(listing, ruleset.PLAIN_SET):
-        needed.add("postrouting")  # The NAT chain exists only while something is masqueraded.
-    missing = needed - {each["chain"]["name"] for each in listing if "chain" in each}
-    return either(
-        not missing,
-        "packet filter",
-        f"table {table} with {len(nft.comments(listing))} rules",
-        f"table {table} lacks {', '.join(sorted(missing))}",
-        FAIL,
-        "weft launch puts it back; to see which program removes it, run: nft monitor",
-    ).repairable()
-
-
 async def _forward_policy(options: DoctorOptions) -> list[Check]:
     """Check whether the rules of other programs drop forwarded traffic.
 
@@ -459,17 +332,20 @@ async def _forward_policy(options: DoctorOptions) -> list[Check]:
         found |= dict.fromkeys(() if is_exposed else await reverse_path.find_filters())
     if not found:
         return [Check(name, OK, "no other program drops what goes between containers")]
+    is_broken = any(each.name == CONTAINERS and each.state != OK for each in options.proofs)
     checks = []
     for blocker in found:
         # A rule that only blocks traffic between containers and other networks is OK, because the
-        # operator intends that.
+        # operator intends that. A rule of unknown effect is a suspect only if packets are lost.
         result = {Scope.TOTAL: FAIL, Scope.PARTIAL: WARN}.get(blocker.scope, OK)
-        detail, remedy = (
-            f"{blocker.chain}: {blocker.detail}",
-            "" if result == OK else blocker.remedy,
-        )
-        is_suspect = blocker.scope is Scope.UNKNOWN
-        checks.append(Check(name, result, detail, remedy, None, blocker.is_liftable, is_suspect))
+        detail = f"{blocker.chain}: {blocker.detail}"
+        if blocker.scope is Scope.UNKNOWN and is_broken:
+            check = Check(name, WARN, detail, "check whether it drops the containers' packets")
+        elif blocker.is_liftable:
+            check = drifted(name, result, detail, blocker.remedy, has_node=options.node is not None)
+        else:
+            check = Check(name, result, detail, "" if result == OK else blocker.remedy)
+        checks.append(check)
     return checks
 
 
@@ -514,22 +390,6 @@ async def _weave_net(_: DoctorOptions) -> list[Check]:
         return [Check("Weave Net", OK, "nothing of it is left here")]
     remedy = "if it does not run here any more: weft launch --adopt, once, removes it"
     return [Check("Weave Net", WARN, f"left here: {', '.join(found)}", remedy)]
-
-
-async def _overlap(options: DoctorOptions) -> list[Check]:
-    routes = await run_in_thread(third_party_routes, options.bridge)
-    checks = []
-    for range_ in options.plan.ranges(options.range_):
-        try:
-            overlap.check_range(range_, routes, options.allowed)
-        except overlap.OverlapError as err:
-            is_fixed = options.has_served and options.has_own_range
-            checks.append(
-                Check("overlap", FAIL, err.detail, _KEEP_RANGE if is_fixed else err.remedy)
-            )
-        else:
-            checks.append(Check("overlap", OK, f"no route of this host into {range_}"))
-    return checks
 
 
 def _network(option: str, text: str) -> IPv4Network:

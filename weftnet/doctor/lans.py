@@ -2,18 +2,17 @@
 
 The checks look for forwarding loops, for Docker rules that block the overlay, and for interfaces
 that accept router advertisements from containers. Only a running node can detect a loop and name
-the other host in it, so the loop check relies on the node's warnings.
+the other host in it, so its warning then replaces the checks of the joined LANs.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from typing import Final
 
 from weftnet.base.ip import Family
 from weftnet.base.threads import run_in_thread
-from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.doctor.check import FAIL, OK, WARN, Check, either
+from weftnet.doctor.check import FAIL, OK, WARN, Check, drifted, either
 from weftnet.host.firewall import advertisements, direct_access, ruleset
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.joined_bridges import OUR_END, THEIR_END
@@ -25,10 +24,8 @@ from weftnet.linux.settings.ipv6 import setting_name
 _JOINED: Final = "joined LANs"
 
 
-async def examine_lans(overlay: Overlay, reported: Sequence[NodeWarning] | None) -> list[Check]:
+async def examine_lans(overlay: Overlay, *, has_node: bool) -> list[Check]:
     """Check the joined LANs and the ports of the network's bridge.
-
-    ``reported`` holds the warnings of the running node, None if no node runs.
 
     Raises:
         PlatformError: netlink or nft failed.
@@ -39,25 +36,21 @@ async def examine_lans(overlay: Overlay, reported: Sequence[NodeWarning] | None)
     if not ports.index:
         return []
     lans = [each for each in ports.ports.values() if each.role is not Role.GUEST]
-    checks = [_loop(each, reported) for each in sorted(lans, key=lambda port: port.name)]
-    return [*checks, *await _docker(overlay, ports), *await _advertisements(bridge, ports)]
-
-
-async def _docker(overlay: Overlay, ports: BridgePorts) -> list[Check]:
-    """Check whether Docker lets the network reach containers on joined bridges."""
+    checks = [_joined(each, has_node=has_node) for each in sorted(lans, key=lambda port: port.name)]
+    # Check whether Docker lets the network reach containers on joined bridges.
     joined = [port.other for port in ports.ports.values() if port.other]
     blocked = await direct_access.find_shut(overlay, joined) if joined else {}
-    remedy = direct_access.remedy(overlay.bridge)
-    return [
-        Check("Docker", FAIL, text, remedy, is_repairable=is_repairable)
-        for text, is_repairable in blocked.items()
-    ]
+    remedy = direct_access.remedy(bridge)
+    checks += (
+        drifted("Docker", FAIL, text, remedy, has_node=has_node)
+        if is_liftable
+        else Check("Docker", FAIL, text, remedy)
+        for text, is_liftable in blocked.items()
+    )
+    return checks + await _advertisements(bridge, ports, has_node=has_node)
 
 
-def _loop(port: BridgePort, reported: Sequence[NodeWarning] | None) -> Check:
-    for warning in reported or ():
-        if warning.code is WarningCode.LAN_LOOP and warning.subject == port.name:
-            return Check.of(_JOINED, warning)
+def _joined(port: BridgePort, *, has_node: bool) -> Check:
     if port.role is Role.JOIN:
         if port.vlans == frozenset():
             far = THEIR_END + port.name.removeprefix(OUR_END)
@@ -77,7 +70,7 @@ def _loop(port: BridgePort, reported: Sequence[NodeWarning] | None) -> Check:
             " other host",
         )
     return either(
-        reported is not None,
+        has_node,
         _JOINED,
         f"{port.name} is a port of the network's bridge, and no loop is seen",
         f"{port.name} is a port of the network's bridge; only a running node sees whether another"
@@ -87,26 +80,19 @@ def _loop(port: BridgePort, reported: Sequence[NodeWarning] | None) -> Check:
     )
 
 
-async def _advertisements(bridge: str, ports: BridgePorts) -> list[Check]:
+async def _advertisements(bridge: str, ports: BridgePorts, *, has_node: bool) -> list[Check]:
     """Check whether containers can change routes of this host by router advertisements."""
     listing: nft.Listing | None = None
     if nft.have_nft():
         listing = await nft.list_table(ruleset.BRIDGE, ruleset.table_name(bridge))
     filtered = any(chain == advertisements.TO_HOST for chain, _ in nft.comments(listing))
     own = [bridge, *ports.stacked.values()]
-    accepting = _accepting(own)
     danger = "a container can give this host an IPv6 route"
-    why = "only the packet filter drops those of containers" if filtered else danger
-    checks = [
-        either(
-            not accepting,
-            "accept_ra",
-            f"{', '.join(own)}: router advertisements are refused",
-            f"{', '.join(accepting)}: router advertisements are accepted; {why}",
-            FAIL,
-            _refuse(accepting),
-        ).repairable()
-    ]
+    checks = [Check("accept_ra", OK, f"{', '.join(own)}: router advertisements are refused")]
+    if accepting := _accepting(own):
+        why = "only the packet filter drops those of containers" if filtered else danger
+        detail = f"{', '.join(accepting)}: router advertisements are accepted; {why}"
+        checks = [drifted("accept_ra", FAIL, detail, _refuse(accepting), has_node=has_node)]
     if filtered:
         detail = "router advertisements of containers are dropped before they reach this host"
         return [*checks, Check("advertisements", OK, detail)]
@@ -114,7 +100,7 @@ async def _advertisements(bridge: str, ports: BridgePorts) -> list[Check]:
     if accepting := _accepting(others):
         detail = f"{danger} by {', '.join(accepting)}, which is joined"
         remedy = f"run weft launch with its packet filter, or refuse them: {_refuse(accepting)}"
-        checks.append(Check("advertisements", FAIL, detail, remedy).repairable())
+        checks.append(drifted("advertisements", FAIL, detail, remedy, has_node=has_node))
     return checks
 
 

@@ -1,11 +1,11 @@
-"""The checks of ``weft doctor`` that come from the report of a running node."""
+"""The checks of ``weft doctor`` that come from a node's warnings, and from its report."""
 
 from __future__ import annotations
 
 import shutil
 from collections import Counter
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
 
 import msgspec
 
@@ -13,53 +13,72 @@ from weftnet.base.text import list_some
 from weftnet.contract import flow_cache
 from weftnet.contract.docker import DriverView
 from weftnet.contract.offloads import refusals
-from weftnet.contract.warnings import Severity, WarningCode, from_report
+from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.doctor.check import OK, WARN, Check, either
+from weftnet.host.needed_settings import kernel_tables
+
+#: The check under whose name a warning appears. Other warnings appear under the name ``node``.
+_CHECKS: Final = {
+    WarningCode.IPV6_DISABLED: "IPv6",
+    WarningCode.FORWARDING_DISABLED: "ip_forward",
+    WarningCode.BRIDGE_NETFILTER_MISSING: "br_netfilter",
+    WarningCode.LAN_LOOP: "joined LANs",
+    WarningCode.PACKET_FILTER_FAILED: "packet filter",
+    WarningCode.PACKET_FILTER_CONFLICT: "packet filter",
+    WarningCode.RANGE_OVERLAP: "overlap",
+    WarningCode.RANGE_INSIDE_ROUTE: "overlap",
+    WarningCode.DOCKER_DRIVER: "Docker driver",
+    WarningCode.DOCKER_NETWORK: "Docker driver",
+    WarningCode.NOT_A_MEMBER: "host keys",
+    WarningCode.KEY_NOT_APPROVED: "host keys",
+    WarningCode.NETWORK_UNLOCKED: "host keys",
+    WarningCode.PASSWORD_MISMATCH: "password",
+}
 
 
-def with_report(node: dict[str, Any], host_checks: list[Check]) -> list[Check]:
-    """Return the host's checks, followed by the checks that only the node's report provides."""
-    checks = [*host_checks, *_docker_driver(node), *_host_keys(node)]
-    checks += _node_warnings(node, checks)
-    return [*checks, *_drops(node), *_offloads(node), *_fast_path(node), *_flow_cache(node)]
+def with_warnings(checks: Sequence[Check], warnings: Sequence[NodeWarning]) -> list[Check]:
+    """Replace the checks for which there are warnings by these, and add the other warnings.
 
-
-def _node_warnings(node: dict[str, Any], checks: list[Check]) -> list[Check]:
-    """Return a check for each warning of the running node that ``checks`` does not yet cover."""
-    found = {check.code for check in checks}
-    details = [check.detail for check in checks if check.state != OK]
-    return [
-        Check.of("password" if each.code is WarningCode.PASSWORD_MISMATCH else "node", each)
-        for each in from_report(node)
-        if each.code not in found and each.code.severity is not Severity.INFO
-        if not any(detail in each.text for detail in details)
+    A warning is left out if a check has already explained it.
+    """
+    tables = {each.settings[-1]: each.what for each in kernel_tables()}
+    faults = [
+        Check.of(_CHECKS.get(each.code) or tables.get(each.subject, "node"), each)
+        for each in warnings
+        if each.code in _CHECKS or each.code.severity is not Severity.INFO
+    ]
+    replaced = {each.name for each in faults} - {"node"}
+    kept = [each for each in checks if each.name not in replaced]
+    codes = {each.code for each in kept}
+    details = [each.detail for each in kept if each.state != OK]
+    return kept + [
+        each
+        for each in faults
+        if each.code not in codes and not any(detail in each.detail for detail in details)
     ]
 
 
-def _host_keys(node: dict[str, Any]) -> list[Check]:
-    """Report on the member list, if the running node has one."""
-    if not (members := node.get("Members")):
-        return []
-    codes = (WarningCode.NOT_A_MEMBER, WarningCode.KEY_NOT_APPROVED, WarningCode.NETWORK_UNLOCKED)
-    faults = [Check.of("host keys", each) for each in from_report(node) if each.code in codes]
-    return faults or [Check("host keys", OK, members["Summary"])]
+def examine_report(node: dict[str, Any]) -> Iterator[Check]:
+    """Yield the checks that only the report of a running node provides."""
+    if members := node.get("Members"):
+        yield Check("host keys", OK, members["Summary"])
+    for examine in (_docker_driver, _drops, _offloads, _fast_path, _flow_cache):
+        yield from examine(node)
 
 
 def _docker_driver(node: dict[str, Any]) -> list[Check]:
     """Report on the node's Docker network driver, if the host has Docker."""
-    name, codes = "Docker driver", (WarningCode.DOCKER_DRIVER, WarningCode.DOCKER_NETWORK)
-    faults = [Check.of(name, each) for each in from_report(node) if each.code in codes]
     try:
         driver = msgspec.convert(node.get("DockerDriver"), DriverView)
     except msgspec.ValidationError:  # the node has no driver
-        return faults
+        return []
     # The systemd unit creates Docker's plugin directory on every host. The driver therefore waits
     # for Docker even where Docker is not installed, which is no fault. Nor does a client need it.
     is_needed = not node.get("Client") and (driver.networks or shutil.which("dockerd"))
     if not (driver.connected or is_needed):
-        return faults
+        return []
     remedy = "start Docker; if it runs, let it listen on /var/run/docker.sock"
-    return faults or [either(driver.connected, name, driver.summary, driver.summary, WARN, remedy)]
+    return [either(driver.connected, "Docker driver", driver.summary, driver.summary, WARN, remedy)]
 
 
 def _drops(node: dict[str, Any]) -> Iterator[Check]:

@@ -266,10 +266,5 @@ def third_party_routes(bridge: str) -> list[HostRoute]:
     Raises:
         NetlinkError: netlink failed.
     """
-    return without_gateways(host_routes((bridge,)))
-
-
-def without_gateways(routes: Iterable[HostRoute]) -> list[HostRoute]:
-    """Leave out the routes of the node's gateways on other bridges. Raises NetlinkError."""
     ours = {(name, address.network) for name, address in list_gateways()}
-    return [each for each in routes if (each.device, each.network) not in ours]
+    return [each for each in host_routes((bridge,)) if (each.device, each.network) not in ours]

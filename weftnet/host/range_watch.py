@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice, product
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import product
 from typing import Final
 
 import anyio
@@ -22,7 +22,7 @@ from weftnet.base.reconciler import Reconciler
 from weftnet.base.threads import run_in_thread
 from weftnet.contract.networks import NamedNetwork
 from weftnet.contract.warnings import NodeWarning, WarningCode
-from weftnet.host.overlap import HostRoute, host_routes, is_allowed, without_gateways
+from weftnet.host.overlap import HostRoute, is_allowed, third_party_routes
 from weftnet.host.route_checks import bridge_subnets, diversion
 from weftnet.linux.event_socket import watch_rtnetlink
 from weftnet.linux.routes import ROUTE_AND_RULE_GROUPS
@@ -79,50 +79,61 @@ class RangeWatch:
     def check(self) -> float:
         """Read the routes and update the warnings; return the CPU time that it took. Blocks."""
         begun_s = time.thread_time()
-        routes = host_routes()
-        others = without_gateways(route for route in routes if route.device != self._bridge)
-        overlaps = (*self._subnet_overlaps(others), *self._overlaps(others))
-        found = sorted(overlaps, key=lambda warning: warning.code.severity)
-        if not any(warning.code is WarningCode.RANGE_OVERLAP for warning in found):
-            own = bridge_subnets(self._bridge)
-            found[:0] = islice(filter(None, map(self._diversion, own)), 1)
-        self._warnings = found[:_WARNINGS_MAX]
+        self._warnings = range_warnings(self._ranges, self._bridge, self._allowed, self._custom)
         return time.thread_time() - begun_s
 
-    def _overlaps(self, routes: Sequence[HostRoute]) -> Iterator[NodeWarning]:
-        for range_ in self._ranges:
-            for route in dict.fromkeys(routes):
-                network = route.network
-                if not network.overlaps(range_) or is_allowed(network, self._allowed):
-                    continue
-                text = f"the range {range_} overlaps the host's route to {network}"
-                text += f" on {route.device}" if route.device else ""
-                accept = f"accept the overlap with '--allow-overlap {network}'"
-                if route.conflicts_with(range_):
-                    code, remedy = WarningCode.RANGE_OVERLAP, f"remove the route, or {accept}"
-                else:
-                    code = WarningCode.RANGE_INSIDE_ROUTE
-                    remedy = f"if no machine there has an address of the range, {accept}"
-                yield NodeWarning(code, text, remedy, str(network))
 
-    def _subnet_overlaps(self, routes: Sequence[HostRoute]) -> Iterator[NodeWarning]:
-        for (subnet, name), route in product(self._custom.items(), dict.fromkeys(routes)):
-            if not route.conflicts_with_subnet(subnet) or is_allowed(route.network, self._allowed):
+def range_warnings(
+    ranges: Sequence[Network],
+    bridge: str,
+    allowed: Sequence[Network],
+    custom: Mapping[Network, str],
+) -> list[NodeWarning]:
+    """Check the host's routes once. ``custom`` has the network of each custom subnet. Blocks."""
+    others = third_party_routes(bridge)
+    overlaps = (*_subnet_overlaps(custom, others, allowed), *_overlaps(ranges, others, allowed))
+    found = sorted(overlaps, key=lambda warning: warning.code.severity)
+    if not any(warning.code is WarningCode.RANGE_OVERLAP for warning in found):
+        # Ask the kernel whether the host reaches each subnet of the bridge by that bridge.
+        for subnet in bridge_subnets(bridge):
+            is_ours = subnet in custom or any(map(subnet.overlaps, ranges))
+            if is_ours and not is_allowed(subnet, allowed) and (fault := diversion(subnet, bridge)):
+                found.insert(0, NodeWarning(WarningCode.RANGE_OVERLAP, *fault, str(subnet)))
+                break
+    return found[:_WARNINGS_MAX]
+
+
+def _overlaps(
+    ranges: Sequence[Network], routes: Sequence[HostRoute], allowed: Sequence[Network]
+) -> Iterator[NodeWarning]:
+    for range_ in ranges:
+        for route in dict.fromkeys(routes):
+            network = route.network
+            if not network.overlaps(range_) or is_allowed(network, allowed):
                 continue
-            text = f'the subnet {subnet} of the network "{name}" overlaps the host\'s route to '
-            text += f"{route.network} on {route.device}" if route.device else str(route.network)
-            if found := _DOCKER_BRIDGE.fullmatch(route.device):
-                text += f", the bridge of Docker's network {found[1]}"
-            remedy = (
-                "give one of the two another subnet, or accept the overlap with "
-                f"'--allow-overlap {route.network}'"
-            )
-            yield NodeWarning(WarningCode.RANGE_OVERLAP, text, remedy, f"{name} {route.network}")
+            text = f"the range {range_} overlaps the host's route to {network}"
+            text += f" on {route.device}" if route.device else ""
+            accept = f"accept the overlap with '--allow-overlap {network}'"
+            if route.conflicts_with(range_):
+                code, remedy = WarningCode.RANGE_OVERLAP, f"remove the route, or {accept}"
+            else:
+                code = WarningCode.RANGE_INSIDE_ROUTE
+                remedy = f"if no machine there has an address of the range, {accept}"
+            yield NodeWarning(code, text, remedy, str(network))
 
-    def _diversion(self, subnet: Network) -> NodeWarning | None:
-        """Ask the kernel whether the host reaches a subnet of the bridge by that bridge."""
-        is_ours = subnet in self._custom or any(map(subnet.overlaps, self._ranges))
-        if not is_ours or is_allowed(subnet, self._allowed):
-            return None
-        fault = diversion(subnet, self._bridge)
-        return fault and NodeWarning(WarningCode.RANGE_OVERLAP, *fault, str(subnet))
+
+def _subnet_overlaps(
+    custom: Mapping[Network, str], routes: Sequence[HostRoute], allowed: Sequence[Network]
+) -> Iterator[NodeWarning]:
+    for (subnet, name), route in product(custom.items(), dict.fromkeys(routes)):
+        if not route.conflicts_with_subnet(subnet) or is_allowed(route.network, allowed):
+            continue
+        text = f'the subnet {subnet} of the network "{name}" overlaps the host\'s route to '
+        text += f"{route.network} on {route.device}" if route.device else str(route.network)
+        if found := _DOCKER_BRIDGE.fullmatch(route.device):
+            text += f", the bridge of Docker's network {found[1]}"
+        remedy = (
+            "give one of the two another subnet, or accept the overlap with "
+            f"'--allow-overlap {route.network}'"
+        )
+        yield NodeWarning(WarningCode.RANGE_OVERLAP, text, remedy, f"{name} {route.network}")

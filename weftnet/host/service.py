@@ -467,7 +467,7 @@ class HostService:
                 text += ", and with IPv6 receives the multicast of all groups"
             found.append(NodeWarning(WarningCode.USER_NAMESPACE, text))
         if self._netfilter.problem:
-            found.append(NodeWarning(WarningCode.BRIDGE_NETFILTER_MISSING, self._netfilter.problem))
+            found.append(self._netfilter.problem)
         return HostView(
             exposed=tuple(str(each.address) for each in self.exposed),
             closed=tuple(str(each.address) for each in self.exposed if not each.is_open),

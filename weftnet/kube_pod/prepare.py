@@ -51,7 +51,7 @@ def prepare(
     netfilter = BridgeNetfilter()
     netfilter.repair()
     if netfilter.problem:
-        into.warnings.append(netfilter.problem)
+        into.warnings.append(str(netfilter.problem))
     for family in plan.families:
         try:
             into.done += forwarding.enable_forwarding(family, bridge)

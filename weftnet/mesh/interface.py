@@ -21,6 +21,7 @@ from typing import Any
 
 import msgspec
 
+from weftnet.base.ip import join_host_port
 from weftnet.base.names import PeerName
 from weftnet.contract.features import Feature
 from weftnet.mesh.connection.close_reason import CloseReason
@@ -249,6 +250,16 @@ class Mesh:
         """Return the IP address of a neighbour; "" for any other peer."""
         connection = self._core.local.get(peer)
         return "" if connection is None else host_of(connection.addr)
+
+    def port_of_neighbour(self, peer: PeerName) -> str:
+        """Return the ``IP:port`` at which a neighbour can be dialled; "" for any other peer.
+
+        The IP address is always that of the connection to the neighbour.
+        """
+        if (connection := self._core.local.get(peer)) is None:
+            return ""
+        port = ((info := self.peer_info(peer)) and info.port) or self.options.port
+        return connection.target or join_host_port(host_of(connection.addr), port)
 
     def is_target(self, addr: str) -> bool:
         """Return whether this node dials ``addr`` (``IP:port``)."""

@@ -50,7 +50,7 @@ from weftnet.mesh.listener import Gate, Listener, listen, new_socket
 from weftnet.mesh.lookup import resolve, resolve_all
 from weftnet.mesh.newcomers import IsRecursive
 from weftnet.mesh.options import MeshOptions
-from weftnet.mesh.stream_handshake import TicketReader, present_ticket
+from weftnet.mesh.stream_handshake import TICKET_LEN, TicketReader, present_ticket
 from weftnet.mesh.timers import RateLimits
 from weftnet.mesh.transport import READ_LEN, MeshSocket, error_text, set_options
 
@@ -63,6 +63,8 @@ ACCEPT_INTERVAL_S: Final = 0.05
 _SOURCES_MAX: Final = 4096
 #: Time-out of a dial, which allows for three SYNs. The next attempt follows soon anyway.
 DIAL_TIMEOUT_S: Final = 5.0
+#: Time-out of :meth:`MeshNode.knock`, which allows for two SYNs.
+KNOCK_TIMEOUT_S: Final = 1.5
 #: Interval at which a probed connection is checked for an acknowledgement.
 ACK_POLL_S: Final = 0.05
 #: Time after which the writer yields to other tasks. It may encrypt megabytes for each neighbour.
@@ -126,6 +128,24 @@ class MeshNode(Mesh):
     def admits(self, ip: str) -> bool:
         """Return whether a host at this address may connect."""
         return self._gate is None or self._gate.admits(ip)
+
+    async def knock(self, addr: str) -> str:
+        """Test whether the mesh port at ``addr`` accepts a connection; return why not, or "".
+
+        The dial presents a stream's ticket that was never issued. A node closes such a connection
+        without a log line or a warning.
+        """
+        (ip, port), reason = split_addr(addr) or ("", 0), "timed out"
+        sources = (each.source for each in self._core.local if host_of(each.addr) == ip)
+        with anyio.move_on_after(KNOCK_TIMEOUT_S):
+            try:
+                raw = await connect(ip, port, next(sources, self.host))
+            except OSError as err:
+                return error_text(err)
+            reason = ""
+            with raw, suppress(OSError):
+                await present_ticket(raw, bytes(TICKET_LEN))
+        return reason
 
     async def divert(self, take: Callable[[socket.socket], None]) -> None:
         """Until cancelled, give ``take`` the socket of each inbound connection with host keys."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.netns.firewalld import Firewalld
 from tests.netns.host.nft_checks import filter_warning
+from tests.netns.host.port_checks import dials, follow, until_check
 from tests.waiting import until
 from weftnet.base.ip import Family
 from weftnet.lab.lab import Lab
@@ -58,3 +59,22 @@ async def check_denies_hold(firewalld: Firewalld) -> str:
             shown = await host.weft_command(command, "--http-addr", host.http_socket, check=False)
             assert all(f"daddr {each} drop" in shown for each in denied)
         return table
+
+
+async def check_closed_ports(firewalld: Firewalld) -> None:
+    """Close the ports by the zone of the uplink and of the peer, and follow each remedy.
+
+    ``firewall-cmd`` must be on the PATH.
+    """
+    async with Lab(2, containers=0) as lab:
+        host, peer = lab.hosts
+        await firewalld.start(host)
+        await lab.start_weft()
+        await until_check(host, "ports", "ok", "TCP 6783 is open to h2")
+        changes = {"work": "--change-interface=eth0", "dmz": f"--add-source={peer.address}"}
+        for zone, change in changes.items():
+            await firewalld.command(host, f"--zone={zone}", change)
+            assert not dials(peer, host)
+            found = await until_check(host, "ports", "warn", "TCP 6783 is closed to h2")
+            await follow(host, found, f"firewall-cmd --permanent --zone={zone} ")
+            assert dials(peer, host)

@@ -10,6 +10,7 @@ from functools import partial
 import anyio
 
 from tests.netns.addresses import ask, attach_all, until_all_reach, until_one_ring
+from tests.netns.host.port_checks import until_check
 from tests.netns.support import PASSWORD, netns
 from tests.releases import PREVIOUS, built
 from tests.waiting import until
@@ -64,3 +65,4 @@ async def test_the_preceding_release_and_weave_net_form_one_network_with_this_on
 
         for host in hosts:
             assert "release-too-old" not in await host.weft_status()
+        await until_check(hosts[-1], "ports", "ok", "were not tested")

@@ -96,7 +96,7 @@ async def test_all_is_well_only_if_packets_have_passed():
     async with network() as (lab, guests, ports):
         first, _ = lab.hosts
         checks = {each["Name"]: each["Detail"] for each in await doctor(first)}
-        assert checks.keys() >= {*PROOFS, "name server"}
+        assert checks.keys() >= {*PROOFS, "name server", "ports"}
         assert "reach 1 of 1 other hosts" in checks["peers"]
         assert checks["containers"].endswith("reach those of h2")
         assert checks["outbound NAT"].endswith(f"leave as {first.address}")

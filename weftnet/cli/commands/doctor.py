@@ -86,7 +86,7 @@ def doctor(
     from concurrent.futures import ThreadPoolExecutor
 
     from weftnet.cli.node_checks import NodeUnderTest
-    from weftnet.doctor.examination import examine, with_node
+    from weftnet.doctor.examination import examine
 
     with ThreadPoolExecutor() as threads:
         node = NodeUnderTest(http_addr, threads)
@@ -100,9 +100,7 @@ def doctor(
             allowed=allow_overlap or [],
             host_root=host_root,
         )
-        of_host = examine(options)  # meanwhile, the node runs its tests
-        checks = with_node([*node.checks(options.bridge), *node.option_checks], of_host)
-    _print(checks, as_json=as_json)
+    _print(examine(options), as_json=as_json)
 
 
 def _settings(
@@ -144,6 +142,7 @@ def _settings(
     return replace(
         options,
         node=report,
+        proofs=(*node.checks(options.bridge), *node.option_checks),
         launch=own,
         has_served=report is not None or (last is not None and last.has_served),
         has_own_range=range_ is None,

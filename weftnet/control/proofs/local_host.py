@@ -13,7 +13,7 @@ from weftnet.base.threads import run_in_thread
 from weftnet.containers.audit import Audit
 from weftnet.containers.records import Attachment, is_of_docker_driver
 from weftnet.contract.warnings import WarningCode
-from weftnet.control.ping.session import Ask
+from weftnet.control.ping.queries import PeerQueries
 from weftnet.control.proofs import containers, names, outbound
 from weftnet.control.proofs.containers import THIS_HOST, Findings, Target
 from weftnet.control.proofs.exchange import Sender, open_senders
@@ -45,7 +45,7 @@ class Parts(NamedTuple):
     files: HostFiles
     running: Callable[[], Sequence[Attachment]]
     audit: Callable[[], Awaitable[Audit]]
-    ask: Ask
+    queries: PeerQueries
     has_policy: bool
 
 

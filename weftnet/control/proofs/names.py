@@ -15,7 +15,7 @@ import dns.rcode
 from weftnet.base.ip import Address, split_host_port
 from weftnet.base.text import list_some
 from weftnet.control.proofs.exchange import Probe, Sender, exchange
-from weftnet.doctor.check import FAIL, OK, Check
+from weftnet.doctor.check import FAIL, OK, Check, Opening
 from weftnet.nameserver.forwarder import PORT
 from weftnet.nameserver.status import NamesView
 
@@ -77,11 +77,10 @@ def _answers(query: dns.message.Message, data: bytes) -> bool:
 
 
 def _failure(address: str, bridge: str, *, from_containers: bool) -> Check:
-    clients = "containers" if from_containers else "this host"
-    return Check(
-        NAME,
-        FAIL,
-        f"queries from {clients} to {address} get no response",
-        f"let this host's firewall accept DNS from {bridge if from_containers else 'lo'}; "
-        "'nft list ruleset' shows its rules",
-    )
+    if not from_containers:
+        remedy = "let this host's firewall accept DNS from lo; 'nft list ruleset' shows its rules"
+        return Check(NAME, FAIL, f"queries from this host to {address} get no response", remedy)
+    server, port = _server(address)
+    opening = Opening(dict.fromkeys(("udp", "tcp"), str(port)), str(server), bridge)
+    detail = f"queries from containers to {address} get no response"
+    return Check(NAME, FAIL, detail, f"open {opening} to the bridge {bridge}", opening=opening)

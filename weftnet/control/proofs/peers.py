@@ -147,7 +147,7 @@ async def judge_peers(network: Network, outcomes: dict[PeerName, Outcome], mtu: 
     # A client that has just been switched off stays in the topology for up to a minute.
     off = {peer for peer in network.view.clients if outcomes.get(peer) is Outcome.SILENT}
     outcomes = {peer: outcome for peer, outcome in outcomes.items() if peer not in off}
-    unrouted = await run_in_thread(_underlay_faults, _unreached(network, outcomes))
+    unrouted = await run_in_thread(_underlay_faults, unreached(network, outcomes))
     groups: defaultdict[Outcome, list[str]] = defaultdict(list)
     for peer, outcome in outcomes.items():
         link = network.links.get(peer)
@@ -160,7 +160,7 @@ async def judge_peers(network: Network, outcomes: dict[PeerName, Outcome], mtu: 
     return faults or [Check(NAME, OK, _summary(network, groups, mtu))]
 
 
-def _unreached(network: Network, outcomes: dict[PeerName, Outcome]) -> dict[str, Address]:
+def unreached(network: Network, outcomes: dict[PeerName, Outcome]) -> dict[str, Address]:
     """Return the hosts that are silent or not connected, with the addresses that they had."""
     absent = network.peers.keys() - network.routes.keys() - {network.ourself, *network.view.clients}
     silent = (peer for peer, outcome in outcomes.items() if outcome is Outcome.SILENT)

@@ -27,7 +27,9 @@ from weftnet.control.proofs import containers, names, outbound, peers
 from weftnet.control.proofs.containers import Target
 from weftnet.control.proofs.local_host import ROUTE, LocalHost, Parts
 from weftnet.control.proofs.peers import Outcome
+from weftnet.control.proofs.ports import prove_ports
 from weftnet.doctor.check import FAIL, OK, WARN, Check
+from weftnet.doctor.openings import PORTS
 from weftnet.state.store import StateStore
 
 #: Time limit for all proofs. ``weft doctor`` waits a second longer.
@@ -45,9 +47,9 @@ _SHORTAGES: Final[dict[int | None, str]] = {
 Look = Callable[[], Awaitable[Network]]
 
 
-async def prove(look: Look, parts: Parts) -> list[dict[str, str]]:
+async def prove(look: Look, parts: Parts) -> list[dict[str, object]]:
     """Run all proofs, and return their checks as JSON records, in a fixed order."""
-    return [check.record() for check in await _Run(look, parts).run()]
+    return [check.api_record() for check in await _Run(look, parts).run()]
 
 
 class _Run:
@@ -77,6 +79,7 @@ class _Run:
             # Without a router the other proofs would fail too, and would report the same fault.
             if view.ready is not None and view.report is not None:
                 start(peers.NAME, partial(self._peers, network))
+                start(PORTS, partial(prove_ports, network, self._parts.queries))
                 local = LocalHost(self._parts, view.ready.bridge, view.ready.mtu)
                 start(containers.NAME, partial(self._containers, network, local))
                 start(_AUDIT, partial(_audit, self._parts))
@@ -102,7 +105,7 @@ class _Run:
         self._results[name] = result
 
     async def _peers(self, network: Network) -> list[Check]:
-        ready, ask = network.view.ready, self._parts.ask
+        ready, ask = network.view.ready, self._parts.queries.ask
         assert ready is not None
         try:
             if network.routes:

@@ -20,6 +20,7 @@ from typing import Final
 
 from weftnet.base.log import kv
 from weftnet.base.user_namespace import in_user_namespace
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.linux.settings.sysctl import NET
 
 log = logging.getLogger(__name__)
@@ -58,19 +59,25 @@ def is_loadable() -> bool:
     return True
 
 
+def missing(reason: str) -> NodeWarning:
+    """Return the warning for a module that cannot be loaded."""
+    text = f"the kernel module {MODULE} is not loaded ({reason}), so these do not work: {LACKING}"
+    return NodeWarning(WarningCode.BRIDGE_NETFILTER_MISSING, text, REMEDY)
+
+
 class BridgeNetfilter:
     """Loads the module if this process has the privilege. Its calls block."""
 
     def __init__(self, settings: Path = _SETTINGS) -> None:
         self._settings = settings
         self._next_try_s = 0.0
-        #: Warning with the remedy while the module is missing, else "".
-        self.problem = ""
+        #: The warning while the module is missing.
+        self.problem: NodeWarning | None = None
 
     def repair(self) -> None:
         """Load the module if it is missing; after a failure, wait a minute before the next try."""
         if is_loaded(self._settings):
-            self.problem = ""
+            self.problem = None
             return
         if time.monotonic() < self._next_try_s:
             return
@@ -80,15 +87,12 @@ class BridgeNetfilter:
             for each in self._settings.glob(_FOR_ALL_BRIDGES):
                 with suppress(OSError):
                     each.write_text("0", encoding="ascii")
-            self.problem = ""
+            self.problem = None
             log.info("kernel module loaded", extra=kv(module=MODULE))
             return
         if not self.problem:
             log.warning("kernel module not loaded", extra=kv(module=MODULE, reason=reason))
-        self.problem = (
-            f"the kernel module {MODULE} is not loaded ({reason}), so these do not work: {LACKING};"
-            f" {REMEDY}"
-        )
+        self.problem = missing(reason)
 
 
 def _load() -> str:
