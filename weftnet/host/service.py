@@ -540,6 +540,7 @@ class HostService:
             self.settings.rules(),
             exposed=tuple(self.exposed),
             ranges=self._ranges,
+            mac=self._bridge_state.mac if self._bridge_state else "",
             has_docker=self._has_docker,
             ports={**self._ports, **self._admitted},
             isolation=self._isolation,
@@ -587,6 +588,8 @@ class HostService:
             await run_in_thread(ports.refresh, None)
             self._other_ports = list(ports.ports.values())
             state = await run_in_thread(bridges.read, self.settings.bridge)
+            if state is not None and state.kind == "bridge":
+                self._bridge_state = state  # The first rules need its MAC address.
             present = () if state is None else state.addresses
             plain: list[str] = []
             closed: list[str] = []
@@ -612,10 +615,13 @@ class HostService:
     async def _check_bridge(self) -> None:
         """Repair the bridge, and report its state to the subscribers even if the repair fails."""
         has_new_links, self._has_new_links = self._has_new_links, False
+        before = self._bridge_state
         try:
             await run_in_thread(self._repair_bridge)
         finally:
-            self.addresses.set_bridge(self._bridge_state)
+            self.addresses.set_bridge(state := self._bridge_state)
+            if state and (before is None or before.mac != state.mac):
+                self._rules.request()
             if has_new_links:
                 self.links_changed.emit()
 

@@ -81,7 +81,6 @@ def test_a_joined_bridge_keeps_its_sources() -> None:
     assert comments(HostRules(exposed=(OVERLAY,)), "joined") == []
     rules = HostRules(bridge="br0", exposed=(OVERLAY, PLAIN), joined=("docker0",))
     assert comments(rules, "joined") == [
-        "what is only bridged keeps its source",
         "masquerade to 10.32.0.0/12 all the same",
         "joined bridges keep their sources",
     ]

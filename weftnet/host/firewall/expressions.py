@@ -53,6 +53,7 @@ PACKET_MARK: Final[Command] = {"meta": {"key": "mark"}}
 TO_HOST: Final[Command] = {
     "match": {"op": "==", "left": {"fib": {"result": "type", "flags": ["daddr"]}}, "right": "local"}
 }
+NOT_TO_HOST: Final[Command] = {"match": TO_HOST["match"] | {"op": "!="}}
 #: Conditions that match bridged packets at the postrouting hook. A bridged packet has no incoming
 #: interface, unlike a routed one. It has a link-layer header, unlike the host's own packets, for
 #: which loading that header fails. Packets with a translated destination (DNAT) do not match.

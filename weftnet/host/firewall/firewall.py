@@ -100,8 +100,8 @@ class Firewall:
     def __init__(
         self, rules: HostRules, backend: third_party.Backend = third_party.Backend.AUTO
     ) -> None:
-        #: The desired rules. A check sets three of their fields from what it finds on the host:
-        #: ``strict``, ``untracked`` and ``isolated_bridges``. :class:`HostRules` explains them.
+        #: The desired rules. A check sets four of their fields from what it finds on the host:
+        #: ``strict``, ``untracked``, ``isolated_bridges`` and ``foreign_nat``.
         self.rules = rules
         self._backend = backend
         self._layout = Layout(kernel_families())
@@ -153,6 +153,7 @@ class Firewall:
                 strict=self.rules.strict,
                 untracked=self.rules.untracked,
                 isolated_bridges=self.rules.isolated_bridges,
+                foreign_nat=self.rules.foreign_nat,
             )
             if self._installed is None or self._installed.has_docker != rules.has_docker:
                 await self._reconcile()
@@ -256,6 +257,7 @@ class Firewall:
         overlay = Overlay(
             rules.bridge, rules.networks, rules.with_ipv6, uplinks(), rules.has_docker
         )
+        self.rules = rules = replace(rules, foreign_nat=await third_party.nat_families())
         found = await third_party.open_chains(overlay, self._backend)
         self.denies = found.denies
         self._recheck_from = time.monotonic() + found.rule_count // _RULES_PER_S

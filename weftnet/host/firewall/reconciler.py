@@ -26,7 +26,7 @@ from weftnet.base.trigger import Notification, Trigger
 from weftnet.host.firewall.firewall import RECONCILE_S, Firewall
 from weftnet.host.firewall.flush_guard import FlushGuard
 from weftnet.host.firewall.ruleset import HostRules
-from weftnet.host.firewall.third_party import Backend, legacy_chains
+from weftnet.host.firewall.third_party import LEGACY_NAT, Backend, legacy_chains
 from weftnet.linux.packet_filter.nft_events import NftEvents
 from weftnet.linux.packet_filter.per_packet.legacy import table_size
 from weftnet.options.common import DEFAULT_BRIDGE
@@ -168,4 +168,5 @@ class FirewallKeeper:
 
 def _legacy_sizes() -> list[bytes]:
     tables = {(each.family, each.table) for each in legacy_chains()}
-    return [table_size(*each) for each in sorted(tables)]
+    has_nat = [each.family.encode() for each in legacy_chains(LEGACY_NAT)]
+    return [*(table_size(*each) for each in sorted(tables)), *has_nat]

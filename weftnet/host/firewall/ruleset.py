@@ -35,6 +35,7 @@ from weftnet.host.firewall.expressions import (
     MASQUERADE,
     MULTICAST,
     NO_FLOW,
+    NOT_TO_HOST,
     NOTRACK,
     REPLY,
     RETURN,
@@ -132,6 +133,8 @@ class HostRules:
     - ``strict``: the families in which the node has added accept rules for the bridge to a
       third-party chain that drops packets. The node's table then drops the unsolicited packets to
       the overlay that this chain would have dropped.
+    - ``foreign_nat``: the families in which another program has a NAT chain.
+    - ``mac``: the bridge's MAC address, "" if it is not known.
     - ``joined``: other bridges of this host that are joined to the overlay's bridge. The programs
       that own them, such as Docker, must not masquerade packets between these bridges.
     - ``unmanaged_ports``: ports of the bridge that the node did not create.
@@ -168,6 +171,8 @@ class HostRules:
     has_prefix: bool = False
     ranges: tuple[Network, ...] = ()
     strict: frozenset[Family] = frozenset()
+    foreign_nat: frozenset[Family] = frozenset()
+    mac: str = ""
     joined: tuple[str, ...] = ()
     unmanaged_ports: tuple[str, ...] = ()
     uplinks: tuple[str, ...] = ()
@@ -263,6 +268,9 @@ _Rules = Iterator[tuple[str, list[Any]]]
 def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, int, _Rules]]:
     """Yield name, hook, type, priority and rules of each chain."""
     published = publishing.in_family(rules.published, family)
+    if rules.mac and family in rules.foreign_nat and (family is Family.IPV4 or rules.with_ipv6):
+        for name, hook in (("bridged-in", "prerouting"), ("bridged-out", "postrouting")):
+            yield name, hook, "nat", _CONNTRACK + 1, _bridged(rules, family, hook)
     for name, priority, content in (
         ("joined", _SRCNAT - 1, list(_from_joined(rules, family))),
         # The first source NAT that matches wins, so run after the operator's NAT chains.
@@ -303,6 +311,24 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
     if family in rules.untracked:
         yield "arriving", "prerouting", "filter", _RAW, _arriving(rules, family)
         yield "leaving", "output", "filter", _RAW, _leaving(rules, family)
+
+
+def _bridged(rules: HostRules, family: Family, hook: str) -> _Rules:
+    """Yield the rule that keeps the host's NAT rules from translating bridged frames.
+
+    The frames must pass the host's chains, for the operator's denies and for the replies of
+    Services. An accept would not stop a later NAT chain. But the kernel translates each end of a
+    connection only once, so the rule pre-empts that chain by translating the address to itself.
+
+    Packets for Services and published ports are sent to the host, and do not match.
+    """
+    if hook == "prerouting":
+        to_others = [match(payload("ether", "daddr"), rules.mac, "!="), NOT_TO_HOST]
+        same = {"dnat": {"addr": payload(family.nft, "daddr")}}
+        yield "bridged destinations stay", [meta("iifname", rules.bridge), *to_others, same]
+    else:
+        same = {"snat": {"addr": payload(family.nft, "saddr")}}
+        yield "bridged sources stay", [meta("oifname", rules.bridge), *BRIDGED, same]
 
 
 def _postrouting(rules: HostRules, family: Family) -> _Rules:
@@ -372,15 +398,12 @@ def _revoked(family: Family) -> _Rules:
 def _from_joined(rules: HostRules, family: Family) -> _Rules:
     """Yield the rules that keep other programs from masquerading packets of joined bridges.
 
-    An accept would not stop a later chain, such as Docker's, from masquerading. But the kernel
-    translates a packet's source only once, so these rules pre-empt that chain by translating the
-    source address to itself.
+    They pre-empt a later chain, such as Docker's, as :func:`_bridged` does.
     """
     if not rules.joined:
         return
     source = {"snat": {"addr": payload(family.nft, "saddr")}}
     into = meta("oifname", rules.bridge)
-    yield "what is only bridged keeps its source", [into, *BRIDGED, source]
     if gateway := rules.gateway(family):
         yield from gateway.from_joined()
     for inside in _masqueraded(rules, family):

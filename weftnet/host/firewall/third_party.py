@@ -84,6 +84,7 @@ _LEGACY: Final[Mapping[str, Mapping[str, tuple[str, ...]]]] = {
     "ip6": _IPTABLES,
     BRIDGE: _EBTABLES,
 }
+LEGACY_NAT: Final = {each.nft: {"nat": ("prerouting", "postrouting")} for each in Family}
 
 
 class Backend(StrEnum):
@@ -283,6 +284,17 @@ def legacy_chains() -> Iterator[Chain]:
         for table in sorted(legacy_tables(family) & hooks.keys()):
             for hook in hooks[table]:
                 yield Chain(family, table, hook.upper(), hook, True, is_early=table != "filter")
+
+
+async def nat_chains() -> list[Chain]:
+    """List the third-party NAT chains that bridged frames pass. May raise NftError."""
+    listed = third_party_chains(await nft.list_chains("nat"), types=("nat",))
+    return [*listed, *legacy_chains(LEGACY_NAT)]
+
+
+async def nat_families() -> frozenset[Family]:
+    """Return the families of :func:`nat_chains`. May raise NftError."""
+    return frozenset(family for each in await nat_chains() for family in each.ip_families)
 
 
 async def has_tool(chain: Chain) -> bool:
