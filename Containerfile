@@ -53,7 +53,7 @@ RUN --mount=type=secret,id=certificates,target=/etc/ssl/certs/ca-certificates.cr
 # ---- what Debian has: everything else --------------------------------------------------------------
 FROM --platform=$TARGETPLATFORM ${BASE} AS root
 RUN apt-get -qq update \
-    && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends iptables kmod nftables
+    && DEBIAN_FRONTEND=noninteractive apt-get -qq install -y --no-install-recommends dbus-bin iptables kmod nftables
 # What a node never runs. Perl goes last, since others are removed by it. The licences stay.
 RUN dpkg --purge --force-all apt e2fsprogs gpgv libapt-pkg6.0 libdb5.3 libext2fs2 libgnutls30 \
         libhogweed6 libidn2-0 libnettle8 libp11-kit0 libunistring2 logsave tzdata \
@@ -71,6 +71,8 @@ COPY --from=plugins /plugins /
 COPY --from=build /opt/weft /opt/weft
 COPY deploy/compose/compose.yaml /usr/share/weftnet/
 ENV PATH=/opt/weft/bin:/usr/sbin:/usr/bin:/sbin:/bin
+# The host's bus, on which dbus-send reaches firewalld.
+ENV DBUS_SYSTEM_BUS_ADDRESS=unix:path=/host/run/dbus/system_bus_socket
 ARG VERSION
 ARG COMMIT
 LABEL org.opencontainers.image.title="Weftnet" \

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import os
+import shlex
 import shutil
 from dataclasses import dataclass
 from pathlib import Path
+
+import pytest
 
 from tests.waiting import until
 from weftnet.lab.host import Host
@@ -31,6 +35,14 @@ class Firewalld:
     root: Path = _ROOT
     python: tuple[str, ...] = _PYTHON
     table_owner: str = "no"
+
+    def put_on_path(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+        """Let nodes and shells find this firewalld's firewall-cmd."""
+        argv = shlex.join((*self.python, f"{self.root}/usr/bin/firewall-cmd"))
+        command = directory / "firewall-cmd"
+        command.write_text(f'#!/bin/sh\nexec {argv} "$@"\n')
+        command.chmod(0o755)
+        monkeypatch.setenv("PATH", str(directory), prepend=os.pathsep)
 
     async def start(self, host: Host) -> None:
         """Start firewalld with its usual zone and the routers' ports open. It ends with the lab."""

@@ -1,13 +1,9 @@
-"""Tests of Weftnet next to firewalld 2 of Debian 13.
+"""Tests next to the firewalld of Debian 12 (1.3), Debian 13 (2.3) and sid (2.5 or later).
 
-They run both with a firewalld table that other programs may change, as before 2.2, and with a table
-that they may not change.
+Since 2.2 other programs cannot change firewalld's table, unless ``NftablesTableOwner`` is off.
 """
 
 from __future__ import annotations
-
-import os
-import shlex
 
 import pytest
 
@@ -20,17 +16,24 @@ from tests.versions.programs import STORE
 pytestmark = [*netns(1200), pytest.mark.xdist_group("firewalld")]
 
 
-@pytest.mark.parametrize("owner", ["no", "yes"])
-async def test_denies_hold(owner, tmp_path, monkeypatch):
-    root = STORE / "firewalld-trixie"
-    loader = unpack("trixie", "firewalld", root)
-    types = next(root.glob("usr/lib/*/girepository-1.0"))
-    variables = (f"PYTHONHOME={root}/usr", f"GI_TYPELIB_PATH={types}")
-    python = ("env", *variables, *loader, f"{root}/usr/bin/python3")
-    command = tmp_path / "firewall-cmd"
-    command.write_text(f'#!/bin/sh\nexec {shlex.join(python)} {root}/usr/bin/firewall-cmd "$@"\n')
-    command.chmod(0o755)
-    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
-    table = await check_denies_hold(Firewalld(root, python, owner))
-    assert ("weft weave" in table) == (owner == "no")
-    await check_closed_ports(Firewalld(root, python, owner))
+@pytest.fixture(params=["bookworm", "trixie yes", "sid yes", "sid no"])
+def firewalld(request, tmp_path, monkeypatch):
+    """Return the firewalld of a suite, with a value for ``NftablesTableOwner``."""
+    suite, _, owner = request.param.partition(" ")
+    found = Firewalld()
+    if owner:
+        root = STORE / f"firewalld-{suite}"
+        loader = unpack(suite, "firewalld", root)
+        types = next(root.glob("usr/lib/*/girepository-1.0"))
+        variables = (f"PYTHONHOME={root}/usr", f"GI_TYPELIB_PATH={types}")
+        found = Firewalld(root, ("env", *variables, *loader, f"{root}/usr/bin/python3"), owner)
+    found.put_on_path(tmp_path, monkeypatch)
+    return found
+
+
+async def test_denies_hold(firewalld):
+    await check_denies_hold(firewalld)
+
+
+async def test_closed_ports(firewalld):
+    await check_closed_ports(firewalld)

@@ -339,17 +339,17 @@ async def test_chains_of_nft_that_drop() -> None:
         "nft add table inet strict;"
         "nft add chain inet strict f '{ type filter hook forward priority 0; policy drop; }';"
         "nft add rule inet strict f ip saddr 192.0.2.1 accept;"
-        "nft add table inet firewalld;"
-        "nft add chain inet firewalld filter_FORWARD '{ type filter hook forward priority 10; }';"
-        "nft add rule inet firewalld filter_FORWARD reject"
+        "nft add table inet late;"
+        "nft add chain inet late f '{ type filter hook forward priority 10; }';"
+        "nft add rule inet late f reject"
     )
     before = text()
     firewall = Firewall(HostRules())
     async with watched(firewall):
-        assert firewall.opened == ["inet firewalld filter_FORWARD", "inet strict f"]
+        assert firewall.opened == ["inet late f", "inet strict f"]
         ours = ["weft weave out", "weft weave in"]
         assert rule_comments("inet", "strict") == ["", *ours]
-        assert rule_comments("inet", "firewalld") == [*ours, ""]
+        assert rule_comments("inet", "late") == [*ours, ""]
     await third_party.close_chains("weave")
     sh("for family in ip bridge ip6; do nft delete table $family weave; done")
     assert text() == before

@@ -16,7 +16,7 @@ from weftnet.host.firewall.chain_analysis import Chain, Scope, judge
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.chain_openings import plan
 from weftnet.host.firewall.chain_rules import Table, listed_table, nft_table
-from weftnet.host.firewall.docker_rules import translates_ports
+from weftnet.host.firewall.docker_rules import isolation_chains, translates_ports
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ports import Published
 from weftnet.host.firewall.ruleset import HostRules
@@ -31,7 +31,7 @@ BAN = "-s 198.51.100.8/32"
 def table(rules: str, policy: str = "DROP") -> Table:
     """Read rules that are separated by ";"; F stands for FORWARD."""
     lines = [f"-A {each.strip()}".replace("-A F ", "-A FORWARD ") for each in rules.split(";")]
-    chains = (f"-N {each}" for each in ("a", "b", "F_ZONES", "FORWARD_POLICIES"))
+    chains = (f"-N {each}" for each in ("a", "b", "one", "two", "three"))
     return listed_table("\n".join([f"-P FORWARD {policy}", *chains, *lines]))
 
 
@@ -63,24 +63,24 @@ def test_where_the_openings_are_inserted(rules: str, places: str) -> None:
     assert ", ".join(f"{one.chain} {one.at} {one.new[0].verdict}" for one in found) == places
 
 
-#: firewalld 1 and 2 with an interface in the default zone, here "a".
-ZONES = "F -j F_ZONES; F_ZONES -i eth0 -g a; F_ZONES -g a; a -j b; a -j REJECT"
-POLICIES = "F -j P; P -o eth0 -j a; %s P -o eth0 -j REJECT; P -j a; P -j REJECT; a -p 1 -j DROP"
+#: The isolation of Docker up to 27, and that of netavark, whose third chain may have no caller.
+DOCKER = "F -j one; one -i br-1 ! -o br-1 -j two; two -o br-1 -j DROP; two -j RETURN"
+NETAVARK = "three -o podman0 -j DROP; three -j two; two -o podman1 -j DROP"
 
 
 @pytest.mark.parametrize(
-    ("rules", "chain"),
+    ("rules", "bridges"),
     [
-        (ZONES, "a"),
-        (f"F_ZONES {BAN} -g a; {ZONES}", "F_ZONES"),
-        (POLICIES % "", "a"),
-        (POLICIES % f"P {BAN} -j a;", "FORWARD_POLICIES"),
-        (POLICIES % "P -o eth0 -j b; b -p tcp -j DROP;", "FORWARD_POLICIES"),
+        (DOCKER, {"br-1"}),
+        (NETAVARK, {"podman0", "podman1"}),
+        ("F -i guests -j two; two -o br-lan -j DROP", set()),
+        (f"F -j three; {NETAVARK}", set()),
+        (f"{DOCKER}; two -p tcp -j DROP", set()),
+        ("F -o br-1 -j DROP", set()),
     ],
 )
-def test_the_default_zone_of_firewalld_is_opened_unless_that_lifts_a_deny(rules, chain) -> None:
-    found = table(rules.replace(" P", " FORWARD_POLICIES"), "ACCEPT")
-    assert [each.chain for each in plan(FORWARD, found, OVERLAY).openings] == [chain]
+def test_isolation_of_runtimes_is_recognised_by_its_form(rules: str, bridges: set[str]) -> None:
+    assert set().union(*isolation_chains(table(rules)).values()) == bridges
 
 
 def test_a_deny_behind_the_default_is_reported() -> None:
@@ -107,6 +107,9 @@ def test_a_deny_behind_the_default_is_reported() -> None:
         ("F -m conntrack --ctstate INVALID -j DROP", None),
         ("F -j a; a -s 10.32.0.0/12 -j RETURN; a -s 10.32.0.0/16 -j DROP", None),
         ("F -o eth0 -j a; F -o eth0 -j REJECT; a -i weave -j ACCEPT", None),
+        # as kube-proxy refuses a Service without endpoints, and kube-router a pod's connection
+        ("F -d 10.96.0.5/32 -p tcp -m tcp --dport 80 -j REJECT", None),
+        ("a -m mark --mark 1 -j REJECT; F -d 10.32.0.7/32 -j a", Scope.UNKNOWN),
         # as Docker and libvirt guard their own bridges
         ("F ! -i docker0 -o docker0 -j DROP; F ! -d 172.18.0.0/16 -i br-1 -j DROP", None),
         ("F -i virbr0 -j REJECT; F -o virbr0 -j REJECT", None),
@@ -114,7 +117,7 @@ def test_a_deny_behind_the_default_is_reported() -> None:
 )
 def test_denies(rules: str, scope: Scope | None) -> None:
     found = judge(FORWARD, table(rules), OVERLAY).denies.values()
-    expected = [(scope, rules.partition(";")[0].removeprefix("F "))] if scope else []
+    expected = [(scope, rules.partition(";")[0].partition(" ")[2])] if scope else []
     assert [(each, str(rule)) for each, rule in found] == expected
 
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import anyio
+
 from tests.netns.firewalld import Firewalld
 from tests.netns.host.nft_checks import filter_warning
 from tests.netns.host.port_checks import dials, follow, until_check
@@ -10,8 +12,8 @@ from weftnet.base.ip import Family
 from weftnet.lab.lab import Lab
 
 
-async def check_denies_hold(firewalld: Firewalld) -> str:
-    """Deny two addresses by a policy, while all else works; return firewalld's table."""
+async def check_denies_hold(firewalld: Firewalld) -> None:
+    """Deny two addresses and a port by a policy, while all else works."""
     async with Lab(2, containers=0) as lab:
         host, outside = lab.hosts
         host.sysctl({"net/ipv4/ip_forward": 1, "net/ipv6/conf/all/forwarding": 1})
@@ -32,12 +34,14 @@ async def check_denies_hold(firewalld: Firewalld) -> str:
             assert (await client.ping(address, count=1, wait_s=10.0)).ok, address
         stock = str((await host.report())["WarningDetails"])
         assert "packet-filter" not in stock, stock
+        assert await firewalld.command(host, "--get-zone-of-interface=weave") == "trusted"
         await firewalld.command(host, "--runtime-to-permanent")
         rules = "".join(
             f'<rule family="ipv{Family.of(one).version}">'
             f'<destination address="{one}"/><drop/></rule>'
             for one in denied
         )
+        rules += '<rule><port port="25" protocol="tcp"/><drop/></rule>'
         zones = '<ingress-zone name="ANY"/><egress-zone name="ANY"/>'
         (host.run_path / "own.xml").write_text(f'<policy target="CONTINUE">{zones}{rules}</policy>')
         policy = f"--new-policy-from-file=/run/{host.name}/own.xml"
@@ -46,19 +50,23 @@ async def check_denies_hold(firewalld: Firewalld) -> str:
 
         async def is_named() -> bool:
             named = str((await host.report())["WarningDetails"])
-            is_all = all(f"daddr {each} drop" in named for each in denied)
-            return is_all and not await filter_warning(host)
+            return "dport 25" in named and not await filter_warning(host)
 
-        await until(is_named, "the denies are named")
+        await until(is_named, "the deny between containers is named")
         table = (await host.run("nft", "list", "table", "inet", "firewalld")).stdout
+        assert "weft" not in table
         for address in (*allowed, outside.address):
             assert (await client.ping(address, count=1, wait_s=10.0)).ok, f"{address}\n{table}"
         for address in denied:
             assert not (await client.ping(address, count=1, wait_s=0.4)).ok, f"{address}\n{table}"
         for command in ("status", "doctor"):
             shown = await host.weft_command(command, "--http-addr", host.http_socket, check=False)
-            assert all(f"daddr {each} drop" in shown for each in denied)
-        return table
+            named = [each for each in shown.splitlines() if "inet firewalld" in each]
+            assert named, shown
+            assert all("dport 25" in each for each in named), shown
+        await firewalld.command(host, "--panic-on")
+        await anyio.sleep(1.0)  # A node reacts to a new chain within 0.1 s.
+        assert "weft" not in (await host.run("nft", "list", "ruleset", "inet")).stdout
 
 
 async def check_closed_ports(firewalld: Firewalld) -> None:

@@ -169,5 +169,7 @@ def test_ufw(site: HostWithServers, tmp_path: Path) -> None:
 
 @pytest.mark.anyio
 @pytest.mark.skipif(not firewalld.IS_THERE, reason="firewalld is not unpacked")
-async def test_firewalld() -> None:
+async def test_firewalld_without_its_command(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node in the image asks by D-Bus; tests/versions has the tests with firewall-cmd."""
+    monkeypatch.setenv("DBUS_SYSTEM_BUS_ADDRESS", "unix:path=/run/dbus/system_bus_socket")
     await check_denies_hold(firewalld.Firewalld())

@@ -297,10 +297,10 @@ def test_a_forged_source_takes_no_data_out_of_an_internal_network(either, form):
             assert server.recv(99).endswith(mac("back1"))
 
 
-@pytest.mark.parametrize("chain", ["CNI-ISOLATION-STAGE-2", "NETAVARK-ISOLATION-2"])
-def test_a_bridge_that_its_runtime_isolates(hosts, chain):
+def test_a_bridge_that_its_runtime_isolates(hosts):
     """The uplink stands for that bridge."""
-    calls = f"chain f {{ type filter hook forward priority 0; iifname podman1 jump {chain}; }}"
+    chain, leaves = "stage-2", "iifname podman1 oifname != podman1"
+    calls = f"chain f {{ type filter hook forward priority 0; {leaves} jump {chain}; }}"
     hosts.sh(
         "host0", f"nft 'table ip runtime {{ chain {chain} {{ oifname eth0 drop; }}; {calls}; }}'"
     )

@@ -31,6 +31,7 @@ from weftnet.host.firewall.chain_rules import (
     LOG,
     RETURN,
     SOURCE,
+    TRANSPORT,
     Condition,
     Rule,
     Table,
@@ -50,11 +51,8 @@ _BETWEEN: Final = ("prerouting", FORWARD, "postrouting")
 _HOOKS: Final = (*_BETWEEN, "input", "output")
 #: Family → the protocols that containers always need.
 _NEEDED: Final = {"ip": {"ip"}, "inet": {"ip"}, "ip6": {"ip6"}, BRIDGE: {"ip", "arp"}}
-#: kube-proxy refuses packets as part of implementing Services, so its rules are not reported. Its
-#: nftables table is skipped entirely, because it has no default and is too large to list.
-_KUBE_CHAINS, _KUBE_TABLE = "KUBE-", "kube-proxy"
-#: Chains that contain only firewalld's built-in rules, which are not reported as denies.
-_FIREWALLD_CHAINS: Final = ("RFC3964_IPv4", "filter_FORWARD")
+#: kube-proxy's nftables table is skipped, because it has no default and is too large to list.
+_KUBE_TABLE: Final = "kube-proxy"
 
 
 class Chain(msgspec.Struct, frozen=True, order=True):
@@ -242,24 +240,27 @@ class _Walk:
     def _refuse(self, path: _Path) -> None:
         if (rule := path.cause) is None:
             self._found.is_closed = True
-        elif (scope := self._scope(path, rule)) and not (
-            rule.chain.startswith(_KUBE_CHAINS) or rule.chain in _FIREWALLD_CHAINS
-        ):
+        elif scope := self._scope(path, rule):
             denies, key = self._found.denies, (rule.chain, rule.handle)
             if key not in denies or denies[key][0] < scope:
                 denies[key] = scope, rule
 
     def _scope(self, path: _Path, rule: Rule) -> Scope | None:
         flow, is_certain = self._flow, path.match > Match.PERHAPS
-        if flow.ends == {SOURCE, DESTINATION}:
+        # The node cannot know the effect of a rule that tests only a mark or a named set.
+        is_named = path.is_named and any(each.key for each in rule.conditions)
+        is_between = flow.ends == {SOURCE, DESTINATION}
+        if self._chain.is_firewalld and not (is_between and is_certain):
+            return None  # Its own rules for the zones cannot be told from the operator's.
+        if is_between:
             if path.match is Match.ALL and self._is_whole:
                 return Scope.TOTAL
-            is_ours = is_certain or path.is_named or self._chain.family == BRIDGE
+            is_ours = is_certain or is_named or self._chain.family == BRIDGE
             return Scope.PARTIAL if is_ours else Scope.UNKNOWN
-        if SOURCE in flow.ends or flow.state == ESTABLISHED:
-            return Scope.ROUTED if path.is_named or is_certain else None
-        # Refusing new connections from outside is a firewall's normal job. Report such a rule only
-        # if it names the overlay.
-        return (
-            Scope.ROUTED if path.is_named and not rule.chain.endswith(firewalld.DISPATCH) else None
-        )
+        if is_named:
+            return Scope.ROUTED
+        # It is a firewall's normal job to refuse new connections from outside, or those to one
+        # service, as kube-proxy does for a Service without endpoints.
+        is_inbound = SOURCE not in flow.ends and flow.state != ESTABLISHED
+        is_service = {DESTINATION, TRANSPORT} <= {each.key for each in rule.conditions}
+        return Scope.ROUTED if is_certain and not is_inbound and not is_service else None

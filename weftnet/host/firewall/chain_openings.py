@@ -22,19 +22,16 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from functools import cached_property
-from itertools import takewhile
 from typing import Final
 
 import msgspec
 
-from weftnet.host.firewall import firewalld
 from weftnet.host.firewall.chain_analysis import BRIDGE, DEPTH_MAX, Chain, reachable
 from weftnet.host.firewall.chain_flows import PORTS, Overlay
 from weftnet.host.firewall.chain_rules import (
     ACCEPT,
     BRIDGE_IN,
     BRIDGE_OUT,
-    DESTINATION,
     DROP,
     GOTO,
     IN,
@@ -162,9 +159,6 @@ class _Planner:
         for at, rule in enumerate(rules):
             if rule.conditions:
                 continue
-            if rule.refuses and (zone := self._default_zone(name, rules[:at])):
-                self._open(zone, len(self._table.chains.get(zone, ())), calls, ACCEPT)
-                return
             if rule.refuses or self._opens_before_call(rule, rules, at):
                 self._open(name, at, calls, ACCEPT if is_last else RETURN)
                 return
@@ -177,24 +171,6 @@ class _Planner:
                 break
         if is_last and self._table.policies.get(self._chain.name) == DROP:
             self._open(name, end, calls, ACCEPT)
-
-    def _default_zone(self, name: str, rules: list[Rule]) -> str:
-        """Return the chain of firewalld's default zone if an opening can go at its end, else "".
-
-        The opening can go there if it bypasses no deny. It cannot go directly before the default,
-        which is in firewalld's dispatch chain. firewalld 2 repeats the default there for each pair
-        of interfaces, and locates its own rules by counting, so no other rule may be inserted.
-        """
-        if not name.endswith(firewalld.DISPATCH):
-            return ""
-        called = (each.target for each in reversed(rules) if each.target and not each.conditions)
-        zone = next((each for each in called if "_policy_" not in each), "")
-        for at in (at for at, each in enumerate(rules) if zone and each.target == zone):
-            is_ban = any(each.key not in (IN, OUT, DESTINATION) for each in rules[at].conditions)
-            later = list(takewhile(lambda each: not each.refuses, rules[at + 1 :]))
-            if is_ban or not self._verdicts(later) <= _HARMLESS:
-                return ""
-        return zone
 
     def _opens_before_call(self, call: Rule, rules: list[Rule], at: int) -> bool:
         """Return whether the node's rules belong before a call, and not in the called chain."""
@@ -251,7 +227,7 @@ class _Planner:
         ``calls`` lead to the default's chain, in which the rules ``before`` precede the default.
         """
         chain = self._chain
-        if not self._overlay.has_docker or chain.family == BRIDGE or chain.is_firewalld:
+        if not self._overlay.has_docker or chain.family == BRIDGE:
             return False
         passed = list(before)
         for call in calls:
@@ -299,15 +275,7 @@ class _Planner:
     def _other_callers(self, call: Rule) -> list[Rule]:
         """List the other rules that may jump to the same chain as ``call``."""
         callers = (*self._callers[call.target], *self._callers[""])
-        return [each for each in callers if not self._is_same_path(each, call)]
-
-    def _is_same_path(self, rule: Rule, call: Rule) -> bool:
-        # firewalld 1 jumps to its default zone for each of that zone's interfaces, and then for all
-        # other interfaces. These jumps count as one path.
-        is_zone = call.chain.endswith("_ZONES") and all(
-            each.key in (IN, OUT) for each in rule.conditions
-        )
-        return rule.chain == call.chain and (is_zone or not rule.conditions)
+        return [each for each in callers if each.chain != call.chain or each.conditions]
 
     def _matches_bridged(self, calls: list[Rule]) -> bool:
         """Return whether packets between containers may take any of these calls."""

@@ -27,6 +27,7 @@ from weftnet.host.firewall.chain_editors import read_table
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.chain_openings import Edit, edits, mark
 from weftnet.host.firewall.chain_rules import ACCEPT, DESTINATION, IN, Rule, Table, condition
+from weftnet.host.firewall.docker_rules import TABLE as DOCKER_TABLE
 from weftnet.host.firewall.docker_rules import shielded
 from weftnet.host.firewall.third_party import Backend, converge, has_tool
 from weftnet.linux.packet_filter import nft
@@ -40,7 +41,7 @@ _FAMILIES: Final = ("ip", "ip6")
 REASON: Final = "Docker drops packets from the network to its containers"
 
 #: Tables in which Docker keeps its shields.
-TABLES: Final = frozenset({_TABLE, "docker-bridges"})
+TABLES: Final = frozenset({_TABLE, DOCKER_TABLE})
 
 #: Joined bridge → its subnets of one family.
 _Subnets = Mapping[str, list[str]]

@@ -1,14 +1,18 @@
 """Puts the overlay's bridge into firewalld's zone ``trusted``, and removes it again.
 
-Since firewalld 2.2, no other program can change firewalld's nftables table
-(``NftablesTableOwner``), so the node cannot insert accept rules there. Instead it runs firewall-cmd
-to add the bridge to the zone ``trusted``, in both the runtime and the permanent configuration.
+The node never edits firewalld's nftables table, whose layout is private. It runs firewall-cmd to
+change both the runtime and the permanent configuration. The image has no firewall-cmd. There the
+node sends the same request by D-Bus, for the runtime configuration only, and again after each
+start of firewalld.
+
+Ref: firewall-cmd(1), firewalld.dbus(5).
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import os
 import shutil
 from typing import Final
 
@@ -19,12 +23,15 @@ from weftnet.linux.packet_filter import nft
 log = logging.getLogger(__name__)
 
 TABLE: Final = ("inet", "firewalld")
-#: The suffix of the name of firewalld 2's dispatch chain. That chain has the default verdict for
-#: each pair of interfaces.
-DISPATCH: Final = "FORWARD_POLICIES"
+#: The prefix of the tables by which firewalld drops all packets during a reload, and in panic mode.
+OTHER_TABLES: Final = "firewalld_"
 _TOOL: Final = "firewall-cmd"
 _TRUSTED: Final = "trusted"
 _ZONE: Final = f"--zone={_TRUSTED}"
+#: The image sets this variable to the address of the host's bus.
+_BUS_VARIABLE: Final = "DBUS_SYSTEM_BUS_ADDRESS"
+_SERVICE: Final = "org.fedoraproject.FirewallD1"
+_DBUS_SEND: Final = ("dbus-send", "--system", "--print-reply", f"--dest={_SERVICE}")
 
 
 def command(bridge: str, verb: str = "add") -> str:
@@ -36,6 +43,11 @@ def command(bridge: str, verb: str = "add") -> str:
 def has_command() -> bool:
     """Return whether firewall-cmd is installed."""
     return shutil.which(_TOOL) is not None
+
+
+def can_be_asked() -> bool:
+    """Return whether the node has a way to send requests to firewalld."""
+    return has_command() or _BUS_VARIABLE in os.environ
 
 
 async def knows(bridge: str) -> bool:
@@ -75,7 +87,7 @@ async def trust(bridge: str) -> None:
     """
     if await knows(bridge):
         return
-    reason = await _change_zone(f"--add-interface={bridge}")
+    reason = await _change_zone("add", bridge)
     if not reason and not await knows(bridge):
         reason = "a different firewalld responded"
     if reason:
@@ -93,19 +105,25 @@ async def forget(bridge: str) -> None:
     if not nft.have_nft() or await nft.list_table(*TABLE) is None:
         return
     was_known = await knows(bridge)
-    reason = await _change_zone(f"--remove-interface={bridge}")
+    reason = await _change_zone("remove", bridge)
     if reason and was_known:
         raise NftError("ask", "firewalld", reason)
 
 
-async def _change_zone(what: str) -> str:
-    """Change the permanent and the runtime configuration; return the reason of a failure, or ""."""
-    if not has_command():
+async def _change_zone(verb: str, bridge: str) -> str:
+    """Add the bridge to the zone, or remove it; return the reason of a failure, or ""."""
+    if has_command():
+        what = (_ZONE, f"--{verb}-interface={bridge}")
+        commands = [[_TOOL, "--permanent", *what], [_TOOL, *what]]
+    elif can_be_asked():
+        method = (f"/{_SERVICE.replace('.', '/')}", f"{_SERVICE}.zone.{verb}Interface")
+        commands = [[*_DBUS_SEND, *method, f"string:{_TRUSTED}", f"string:{bridge}"]]
+    else:
         return f"the command {_TOOL} is not installed here"
     reasons: list[str] = []
-    for permanent in (("--permanent",), ()):
+    for each in commands:
         try:
-            status, _, stderr = await nft.run_tool((_TOOL, *permanent, _ZONE, what))
+            status, _, stderr = await nft.run_tool(each)
         except NftError as err:
             return str(err)
         if status != 0:

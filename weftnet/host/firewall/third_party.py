@@ -1,7 +1,7 @@
 """Inserts accept rules for the overlay's bridge into other programs' chains that drop packets.
 
-Docker sets the policy of iptables' FORWARD chain to DROP, and firewalld rejects packets at the end
-of its own chain. An accept in the node's own table cannot override such a *default*. So the node
+Docker sets the policy of iptables' FORWARD chain to DROP, and many rulesets reject packets at the
+end of a chain. An accept in the node's own table cannot override such a *default*. So the node
 *opens* the chain: just before the default, it inserts rules that accept packets from and to the
 bridge (:mod:`weftnet.host.firewall.chain_openings`). If someone adds a deny rule after them, the
 node moves its rules behind that rule. The accept rules are removed when the chain no longer drops
@@ -14,15 +14,14 @@ not open their chains at other hooks, and it overrides no explicit deny rule. It
 chains and rules, with a remedy.
 
 Reading a legacy table would create it, so the node reads only the tables that exist. An nftables
-table may be owned by one program, and no other program can then change it. The node must ask the
-owner instead: see :mod:`weftnet.host.firewall.firewalld`.
+table may be owned by one program, and no other program can then change it. The node never edits the
+table of firewalld, but asks that program: see :mod:`weftnet.host.firewall.firewalld`.
 
 Ref: docs/protocol/packet-filter.md#tables.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import StrEnum
 from functools import partial
@@ -48,7 +47,7 @@ from weftnet.host.firewall.chain_editors import Editor, by_table, read_table
 from weftnet.host.firewall.chain_flows import PORTS, Overlay
 from weftnet.host.firewall.chain_openings import Edit, Plan, edits, plan
 from weftnet.host.firewall.chain_rules import IN, OUT, Rule, Table
-from weftnet.host.firewall.docker_rules import shielded
+from weftnet.host.firewall.docker_rules import isolation_chains, shielded
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import find_iptables, legacy_tables
 
@@ -57,18 +56,6 @@ BACKEND_VARIABLE: Final = "IPTABLES_BACKEND"
 #: list would fill pages.
 _NAMED_MAX: Final = 3
 _ATTEMPTS: Final = 3
-#: The chains in which Docker, CNI's firewall plugin and netavark drop packets to their bridges.
-#: Each program sends only packets from its own other bridges through these chains.
-_ISOLATION_CHAINS: Final = (
-    "DOCKER-ISOLATION-STAGE-2",
-    "CNI-ISOLATION-STAGE-2",
-    "NETAVARK_ISOLATION_2",
-    "NETAVARK-ISOLATION-2",
-    "NETAVARK_ISOLATION_3",
-    "NETAVARK-ISOLATION-3",
-)
-#: A name that nft takes literally in a set.
-_PLAIN_NAME: Final = re.compile(r"[\w.-]{1,15}", re.ASCII)
 _IPTABLES: Final = {
     "filter": (FORWARD,),
     "mangle": ("prerouting", FORWARD, "postrouting"),
@@ -187,31 +174,24 @@ async def _open_table(chains: list[Chain], overlay: Overlay, found: Opened) -> N
         return changes
 
     dropping: list[Chain] = []
-    if await _is_owned(chains[0]):
-        if chains[0].is_firewalld:
-            await firewalld.trust(overlay.bridge)
+    if chains[0].is_firewalld:
+        await firewalld.trust(overlay.bridge)
+    if chains[0].is_firewalld or await _is_owned(chains[0]):
         editor = await read_table(chains)
         found.read |= {(chains[0].table, name) for name in editor.table.chains}
     else:
         editor = await converge(chains, needed)
     found.chains += map(str, dropping)
     # A runtime's network may be on the bridge by which the host reaches its LAN.
-    found.isolated_bridges |= {*_isolated_bridges(editor.table)} - {*overlay.uplinks}
-    found.read |= {(chains[0].table, name) for name in _ISOLATION_CHAINS}
+    for name, bridges in isolation_chains(editor.table).items():
+        found.isolated_bridges |= bridges - {*overlay.uplinks}
+        found.read.add((chains[0].table, name))
     found.rule_count += sum(map(len, editor.table.chains.values()))
     for each in await _examine(chains, editor, overlay):
         if each.scope is Scope.TOTAL:
             found.refused.append(str(each))
         elif each.scope is not Scope.UNKNOWN:
             found.denies.append(each)
-
-
-def _isolated_bridges(table: Table) -> Iterator[str]:
-    for rule in (listed for name in _ISOLATION_CHAINS for listed in table.chains.get(name, ())):
-        if rule.refuses and [(each.key, each.negated) for each in rule.conditions] == [
-            (OUT, False)
-        ]:
-            yield from filter(_PLAIN_NAME.fullmatch, rule.conditions[0].values)
 
 
 async def converge(chains: Sequence[Chain], needed: Callable[[Table], list[Edit]]) -> Editor:
@@ -272,15 +252,18 @@ async def find_blockers(overlay: Overlay, backend: Backend = Backend.AUTO) -> li
 async def _chains(backend: Backend) -> list[Chain]:
     found: list[Chain] = []
     if backend in (Backend.AUTO, Backend.NFT):
-        found += third_party_chains(await nft.list_chains("filter"))
+        listed = third_party_chains(await nft.list_chains("filter"))
+        found += (each for each in listed if not each.table.startswith(firewalld.OTHER_TABLES))
     if backend in (Backend.AUTO, Backend.LEGACY):
         found += legacy_chains()
     return found
 
 
-def legacy_chains() -> Iterator[Chain]:
+def legacy_chains(
+    layout: Mapping[str, Mapping[str, tuple[str, ...]]] = _LEGACY,
+) -> Iterator[Chain]:
     """Yield the base chains of the legacy tables that exist."""
-    for family, hooks in _LEGACY.items():
+    for family, hooks in layout.items():
         for table in sorted(legacy_tables(family) & hooks.keys()):
             for hook in hooks[table]:
                 yield Chain(family, table, hook.upper(), hook, True, is_early=table != "filter")
@@ -333,7 +316,8 @@ async def _examine(chains: list[Chain], editor: Editor, overlay: Overlay) -> lis
         for scope in reversed(Scope):
             rules = [rule for each, rule in judged.denies.values() if each is scope]
             found += _denies(chain, editor, scope, rules, overlay.bridge)
-        for rule in planned.unreached[:1] if chain.hook == FORWARD else ():
+        is_edited = chain.hook == FORWARD and not chain.is_firewalld
+        for rule in planned.unreached[:1] if is_edited else ():
             detail = f"the rule '{rule}' has no effect on containers"
             remedy = "move it ahead of the rule that drops all packets"
             found.append(Blocker(_place(chain, rule), detail, remedy, Scope.PARTIAL))
@@ -346,12 +330,12 @@ async def _closed(chain: Chain, bridge: str, planned: Plan) -> list[Blocker]:
     if chain.hook != FORWARD:
         detail = f"it drops {_TRAFFIC.get(chain.hook, 'frames of containers')}"
         remedy = f"let it accept them: {_acceptance(chain, bridge)}"
-    elif (is_owned := await _is_owned(chain)) and chain.is_firewalld:
+    elif chain.is_firewalld:
         if await firewalld.knows(bridge):
             return []
         remedy = f"weft launch opens it, or run: {firewalld.command(bridge)}"
-        is_liftable = firewalld.has_command()
-    elif is_owned:
+        is_liftable = firewalld.can_be_asked()
+    elif await _is_owned(chain):
         detail += ", and its table belongs to another program"
         remedy = f"make that program accept packets from and to {bridge}"
     elif planned.shared:
@@ -384,10 +368,10 @@ def _denies(
     }[scope]
     for number, rule in enumerate(rules[:_NAMED_MAX], 1):
         more = f" (and {len(rules) - number} more)" if number == _NAMED_MAX < len(rules) else ""
-        remedy = f"if that is not wanted, run: {editor.deletion(rule)}"
-        if chain.is_firewalld or rule.chain.startswith("ufw"):  # a reload would restore the rule
-            tool = "firewall-cmd" if chain.is_firewalld else "ufw"
-            remedy = f"if that is not wanted, remove it with {tool}"
+        remedy = "if that is not wanted, remove it from your firewall's configuration"
+        remedy += f", or run: {editor.deletion(rule)}"
+        if chain.is_firewalld:
+            remedy = "if that is not wanted, remove it with firewall-cmd"
         elif chain.hook == "prerouting" and (names := shielded(rule, bridge)):
             remedy = f"keep the rule, which protects {min(names)}; give that network another subnet"
         yield Blocker(_place(chain, rule), f"the rule '{rule}'{more} {effect}", remedy, scope)
