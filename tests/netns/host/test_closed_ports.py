@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 from pathlib import Path
 
 import pytest
@@ -114,8 +113,7 @@ async def test_ufw_closes_the_ports_and_dns(tmp_path, monkeypatch) -> None:
 @pytest.mark.skipif(not firewalld.IS_THERE, reason="firewalld is not unpacked")
 async def test_firewalld(tmp_path, monkeypatch) -> None:
     own = firewalld.Firewalld()
-    command = shlex.join((*own.python, f"{own.root}/usr/bin/firewall-cmd"))
-    put_on_path(tmp_path / "firewall-cmd", command, monkeypatch)
+    own.put_on_path(tmp_path, monkeypatch)
     await check_closed_ports(own)
 
 
