@@ -5,8 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from tests.api.views import THEM, forwarder, member, node, pair
+from tests.ui.views import details, overview
 from weftnet.api.views import connections, metrics, status
-from weftnet.api.views.overview import overview
 from weftnet.api.views.printable import json_text
 from weftnet.api.views.report import build
 from weftnet.api.views.warnings import warnings
@@ -62,10 +62,10 @@ def test_metrics_of_a_thin_mesh_only_count_idle_peers():
 
 
 def test_the_web_ui_names_the_relay():
-    hosts = {each.key: each for each in overview(network(), None, {}).hosts}
-    assert (hosts[str(DIRECT)].state, hosts[str(IDLE)].state) == ("direct path", "idle")
-    assert ("Direct path", "through a NAT") in hosts[str(DIRECT)].path
-    assert hosts[str(RELAYED)].path[0] == ("Relayed by", "host2")
+    direct, idle, relayed = (details(overview(network()), each) for each in (DIRECT, IDLE, RELAYED))
+    assert (direct["State"], idle["State"]) == ("direct", "idle")
+    assert direct["Direct path"] == "through a NAT"
+    assert (relayed["State"], relayed["Relayed by"]) == ("relayed by host2", "host2")
 
 
 def test_loss_is_shown_everywhere():
@@ -74,7 +74,7 @@ def test_loss_is_shown_everywhere():
     assert '"Loss":0.6' in json_text(connections.own_connections(view))
     sample = f'weft_peer_loss_ratio{{nickname="host2",peer="{THEM}"}} 0.6\n'
     assert sample in metrics.exposition(build(view)).decode()
-    assert ("Packet loss", "60 %") in overview(view, None, {}).hosts[1].path
+    assert details(overview(view), THEM)["Packet loss"] == "60 %"
     (warning,) = warnings(view)
     assert (warning.code, warning.text.endswith("(host2) (60%)")) == ("link-lossy", True)
 

@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from tests.api.views import decoded, forwarder, node
+from tests.api.views import THEM, decoded, forwarder, node
+from tests.ui.views import details, overview
 from weftnet.api.node_view import NodeView
 from weftnet.api.views import report, status
 from weftnet.api.views.metrics import exposition
-from weftnet.api.views.overview import overview
 from weftnet.api.views.report import build
 from weftnet.cli.render import print_report
 from weftnet.contract.ipc import FlowCacheReport
@@ -51,7 +51,7 @@ def tables(view: NodeView) -> str:
 def test_status_web_ui_and_doctor_agree(fields: dict[str, Any], text: str) -> None:
     view = caching(**fields)
     assert f"\n      FlowCache: {text}\n" in status.summary(build(view))
-    assert ("Flow cache", text) in overview(view, None, {}).hosts[0].path
+    assert details(overview(view))["Flow cache"] == text
     assert [each.detail for each in examine(decoded(view))] == [text]
     assert f"flow cache {text.partition(';')[0]}\n" in tables(view)
 
@@ -76,7 +76,7 @@ def test_names_of_other_programs_are_escaped() -> None:
 def test_each_neighbour(reason: str, attribute: str, shown: str) -> None:
     view = caching(reason)
     assert status.connections(build(view)).endswith(f" mtu=1438 {attribute}\n")
-    assert ("Flow cache", shown) in overview(view, None, {}).hosts[1].path
+    assert details(overview(view), THEM)["Flow cache"] == shown
     whole = decoded(view)
     for record in (*whole["Forwarders"], *whole["Router"]["Connections"]):
         assert (record["Cached"], record["NotCached"]) == (not reason, reason or None)

@@ -12,12 +12,14 @@ from msgspec.structs import replace
 from tests.api.served import Served
 from tests.api.views import SEEDED, THEM, US, forwarder, live, member, node, seen, target
 from tests.ui.network import container
-from weftnet.api.views.overview import counts, overview
+from tests.ui.views import overview
+from weftnet.api.ui import counts
+from weftnet.api.views.report import build
 from weftnet.contract.ipc import FlowCacheReport, UnicastRoute
 from weftnet.ipam.status import PeerShare
 from weftnet.mesh.gossip.dns_wire import NEW, Name
 from weftnet.nameserver.status import NamesView
-from weftnet.ui.overview import Host, State, Traffic
+from weftnet.ui.overview import Host, State
 
 
 @pytest.fixture
@@ -81,7 +83,7 @@ def test_picture(served: Served) -> None:
 def hosts(**changes: object) -> dict[str, Host]:
     """Return the hosts that a node sees, by name."""
     view = replace(seen(SEEDED), **changes)
-    return {host.name: host for host in overview(view, None, {}).hosts}
+    return {host.name: host for host in overview(view).hosts}
 
 
 def test_states_of_hosts() -> None:
@@ -115,43 +117,37 @@ def test_a_lost_host_is_there_once() -> None:
 def test_a_peer_that_was_never_reached() -> None:
     failed = member(connections=(live(), target("failed", "no route\x1b", 3)))
     host = hosts(membership=failed)["10.95.0.9:6783"]
-    assert (host.state, host.degraded) == (State.UNREACHABLE, "no route\\x1b")
+    assert (host.state, host.fault) == (State.UNREACHABLE, "no route\x1b")
     trying = member(connections=(live(), target("connecting")))
-    assert hosts(membership=trying)["10.95.0.9:6783"].state is State.PENDING
+    assert hosts(membership=trying)["10.95.0.9:6783"].state is State.CONNECTING
 
 
 def test_a_container_also_receives_what_the_flow_cache_delivers() -> None:
     cache = FlowCacheReport(delivered_bytes={"veth1": 100})
     view = replace(node(), report=replace(node().report, flow_cache=cache))
-    assert counts(view, (container("web1", 1, "veth1"),), {"veth1": (7, 3)})["veth1"] == (3, 107)
+    assert counts(build(view), (container("web1", 1, "veth1"),), {"veth1": (7, 3)})["veth1"] == (
+        3,
+        107,
+    )
 
 
 def test_traffic_of_hosts_and_containers() -> None:
     view = node(forwarders=(forwarder(tx_bytes=10, rx_bytes=20),))
     attached = (container("web1", 1, "veth1"), container("", 2, "gone"))
-    read = counts(view, attached, {"veth1": (7, 3)})
+    read = counts(build(view), attached, {"veth1": (7, 3)})
     assert read == {str(THEM): (20, 10), "veth1": (3, 7)}  # sent by them, received by them
-    traffic = {str(THEM): Traffic(1, 2), "veth1": Traffic(3, 4)}
-    found = overview(view, attached, traffic)
-    assert found.hosts[1].traffic == Traffic(1, 2)
-    assert found.containers is not None
-    assert [(one.name, one.traffic) for one in found.containers] == [
-        ("web1", Traffic(3, 4)),
-        ("0" * 12, None),
-    ]
 
 
 def test_owners_and_use_of_addresses() -> None:
     entries = tuple(
         replace(entry, free=free) for entry, free in zip(SEEDED.entries, (32767, 1), strict=True)
     )
-    found = overview(seen(replace(SEEDED, entries=entries)), None, {})
-    assert found.addresses is not None
-    assert [(piece.owner, piece.used) for piece in found.addresses.pieces] == [
+    found = overview(seen(replace(SEEDED, entries=entries)))
+    assert [(piece.owner, piece.used) for piece in found.pieces] == [
         (str(US), 1),
         (str(THEM), 32767),
     ]
-    assert [(host.owned, host.used) for host in found.hosts] == [(32768, 1), (32768, 32767)]
+    assert [*found.owned.values(), *found.used.values()] == [32768, 32768, 1, 32767]
     assert found.free() == 32766
 
 
@@ -162,8 +158,8 @@ def test_the_search_finds_names_on_other_hosts(served):
     ]
     served.view = node(names=NamesView("weave.local.", (), (), 1, 1, 0, lambda: entries, {}))
     with served.client() as client:
-        found = client.get("/ui?find=DB").text.partition("DNS names in the network")[2]
-        assert "DNS names" not in client.get("/ui").text
+        found = client.get("/ui?find=DB").text.partition("Found (1)")[2]
+        assert "db.weave.local" not in client.get("/ui").text
     assert all(f">{text}<" in found for text in ("db.weave.local", "10.32.0.9", "host2"))
     assert "db-old" not in found
 

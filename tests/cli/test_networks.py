@@ -12,10 +12,9 @@ from msgspec.structs import replace
 from tests.api.networks import NETWORKS, SHOP, endpoint
 from tests.api.served import Served
 from tests.ui.network import SimulatedMeshView, name_of
-from weftnet.api.views.network_records import ROWS_MAX, NetworksView
+from weftnet.api.views.network_records import NetworksView
 from weftnet.cli import client
 from weftnet.cli.main import main
-from weftnet.ui.page import Query
 
 
 @pytest.fixture
@@ -101,24 +100,14 @@ def test_networks_of_one_name_have_their_own_containers():
         for host, found in addresses.items()
     }
     view = NetworksView(SimulatedMeshView.of(3).view(), [winner, moved, closed], endpoints, ())
-    assert [one["Containers"] for one in view.networks()] == [0, 3, 2, 1]
-    assert {one["Peer"] for one in view.hosts(name)} == set(map(str, endpoints))
-
-
-def test_the_web_ui_has_bounded_tables_and_finds_the_rest():
-    networks = [replace(NETWORKS[0], name=f"n{index}") for index in range(500)]
-    endpoints = {name_of(1): [endpoint(one.name, "db", "10.32.4.1/22") for one in networks]}
-    view = NetworksView(SimulatedMeshView.of(2).view(), networks, endpoints, ())
-    shown = view.tables(Query())
-    assert (len(shown.networks), len(shown.endpoints)) == (ROWS_MAX, ROWS_MAX)
-    assert (shown.networks_total, shown.endpoints_total, shown.containers_total) == (501, 500, 1)
-    assert [one.network for one in view.tables(Query(find="n499")).endpoints] == ["n499"]
+    assert [one.containers for one in view.networks()] == [0, 3, 2, 1]
+    assert {one.peer for one in view.hosts(name)} == set(map(str, endpoints))
 
 
 def test_a_container_with_two_interfaces_on_a_network_counts_once():
     both = [endpoint("shop_front", "app", f"10.32.4.{last}/22") for last in (1, 2)]
     view = NetworksView(SimulatedMeshView.of(2).view(), NETWORKS[:1], {name_of(1): both}, ())
-    assert [one["Containers"] for one in view.networks()] == [0, 1]
+    assert [one.containers for one in view.networks()] == [0, 1]
 
 
 @pytest.mark.parametrize("command", ["create", "connect", "disconnect", "prune"])

@@ -1,4 +1,4 @@
-"""Tests of the web UI's lists of faults that need attention and of changes."""
+"""Tests of the web UI's list of faults that need attention."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from dataclasses import replace
 from msgspec.structs import replace as with_fields
 
 from tests.ui.network import SimulatedMeshView
-from tests.ui.views import seen
+from tests.ui.views import overview, seen
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.password import NO_PASSWORD
 from weftnet.ipam.address import Cidr
-from weftnet.ui.findings import changes, findings
+from weftnet.ui.findings import findings
 from weftnet.ui.overview import Level, slow_from
 
 
@@ -37,7 +37,7 @@ def test_addresses_that_run_short() -> None:
     assert (full.range_level, findings(full)[0].text[:17]) == (Level.BAD, "0 of 64 addresses")
     # the addresses of an unreachable host cannot be allocated
     half = seen(replace(small, used=0.75, unreachable={1, 2, 3}))
-    assert (half.free(), half.free(unreachable=True), half.range_level) == (3, 11, Level.WARN)
+    assert (half.free(), half.free(reachable=False), half.range_level) == (3, 11, Level.WARN)
 
 
 def test_what_is_slow_depends_on_the_others() -> None:
@@ -57,36 +57,24 @@ def test_many_slow_paths_are_summed_up() -> None:
 
 
 def test_the_worst_fault_comes_first_and_hosts_have_their_nicknames():
-    view = seen(SimulatedMeshView.of(5))
-    hosts = (view.hosts[0], with_fields(view.hosts[1], degraded="MTU 552"), *view.hosts[2:])
+    view = SimulatedMeshView.of(5).view()
+    first, *others = view.report.forwarders
+    report = with_fields(view.report, forwarders=(with_fields(first, degraded="MTU 552"), *others))
     error = NodeWarning(WarningCode.FORWARDING_DISABLED, "forwarding is off")
-    found = findings(with_fields(view, hosts=hosts, warnings=(NO_PASSWORD, error, *view.warnings)))
+    view = with_fields(view, report=report, service_warnings=(NO_PASSWORD, error))
+    found = findings(overview(view))
     assert [(each.level, each.text[:17]) for each in found] == [
         (Level.BAD, "h5 is unreachable"),
         (Level.BAD, "forwarding is off"),
-        (Level.WARN, "h2 has a degraded"),
+        (Level.WARN, "h2 is connected: "),
         (Level.WARN, "h3 has a round-tr"),
         (Level.GOOD, "no password: anyo"),
     ]
     assert found[2].text.endswith(": MTU 552")
 
 
-def test_changes_between_two_samples() -> None:
-    network = replace(SimulatedMeshView.of(5), unreachable=set(), slow=set())
-    before = seen(network)
-    assert changes(before, seen(network)) == []
-    unreachable = seen(replace(network, unreachable={4}))
-    assert changes(before, unreachable) == ["h5 is unreachable"]
-    assert changes(unreachable, before) == ["h5 is back"]
-    slow = seen(replace(network, slow={1}))
-    assert changes(before, slow) == ["h2 became slow: 122 ms"]
-    assert changes(slow, before) == ["h2 is as fast as the others again"]
-    more = seen(replace(network, nicks=[*network.nicks, "h6"]))
-    assert changes(before, more) == ["h6 joined"]
-    assert changes(more, before) == ["h6 left"]
-
-
 def test_every_warning_of_the_node_is_shown() -> None:
-    given = tuple(NodeWarning(code, "text") for code in WarningCode)
-    view = with_fields(seen(SimulatedMeshView(["a", "b"])), warnings=given)
-    assert sorted(each.code for each in findings(view)) == sorted(WarningCode)
+    for code in WarningCode:
+        view = SimulatedMeshView(["a", "b"]).view()
+        view = with_fields(view, service_warnings=(NodeWarning(code, "text"),))
+        assert [each.code for each in findings(overview(view))] == [code]

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from weftnet.ui.formatting import latency, natural, rate, shortened
+from weftnet.ui.formatting import latency, letters, natural, rate, shortened
 
 
 @pytest.mark.parametrize(
@@ -45,7 +45,7 @@ def test_any_names_can_be_sorted(names: list[str]) -> None:
 @given(st.text(), st.integers(1, 40))
 def test_shortened_names_keep_both_ends(name: str, length: int) -> None:
     short = shortened(name, length)
-    assert len(short) <= length
+    assert letters(short) <= length or short == "…"
     if short != name:
         head, _, tail = short.partition("…") if "…" not in name else ("", "", "")
         assert name.startswith(head)
@@ -55,4 +55,5 @@ def test_shortened_names_keep_both_ends(name: str, length: int) -> None:
 def test_a_long_name_loses_its_domain_first() -> None:
     assert shortened("worker-17.eu.example.com", 20) == "worker-17"
     assert shortened("db.example.com", 20) == "db.example.com"
-    assert shortened("192.168.100.200", 13) == "192.16…00.200"
+    assert shortened("192.168.100.200", 13) == "192.16…0.200"
+    assert shortened("東京本番サーバー一号", 13) == "東京本…ー一号"

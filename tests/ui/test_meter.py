@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from weftnet.ui.meter import Meter
-from weftnet.ui.overview import Traffic
+from weftnet.ui.meter import Meter, Traffic
 
 
 def test_traffic_is_the_difference_of_two_readings() -> None:

@@ -51,6 +51,29 @@ for (const element of document.querySelectorAll("body *")) {
 }
 return found;
 """
+#: What overlaps, sticks out of its place, or is wrapped although it must not be.
+_MISFITS = """
+const all = (selector) => [...document.querySelectorAll(selector)];
+const box = (selector) => document.querySelector(selector).getBoundingClientRect();
+const lines = (element) => {
+  const range = new Range();
+  range.selectNodeContents(element);
+  return [...range.getClientRects()];
+};
+const found = all("html, .table").filter((each) => each.scrollWidth > each.clientWidth);
+found.push(...all(".address").filter((each) => lines(each).length > 1));
+found.push(...all("#chosen h2").filter((each) => lines(each)[0].right > box(".close").left));
+if (box(".here text").width > box(".here rect").width - 8) found.push(...all(".here"));
+return found.map((each) => each.textContent.slice(0, 80));
+"""
+_IN_VIEW = """
+const box = document.querySelector(arguments[0]).getBoundingClientRect();
+return box.top >= 0 && box.bottom <= innerHeight;
+"""
+_BOX = "return document.querySelector('#find').value"
+_CHANGES = (
+    "return [...document.querySelectorAll('#changes li')].map((li) => li.lastChild.data.trim())"
+)
 
 
 @pytest.mark.parametrize("size", [3, 14, 50, 300])
@@ -198,18 +221,48 @@ def test_search(serve: Serve, chromium: Browser) -> None:
     assert chromium.text("#containers h2") == "Containers on this host (1 of 2)"
 
 
-def test_a_network_leads_to_its_containers_on_all_hosts(serve, chromium):
+def test_enter_selects_the_host_of_a_container(serve: Serve, chromium: Browser) -> None:
     chromium.open(serve(SimulatedMeshView.of(5)).page)
     chromium.until_text("#live", "Live")
-    assert chromium.text("#endpoints h2") == "Containers on all hosts (4)"
+    chromium.type("/", *"db", "Enter")  # before any response to the search
+    chromium.until_text("#chosen h2", "h2")
+    assert chromium.text("#matches") == "1 match"
+    assert chromium.run(_IN_VIEW, "#hits tbody tr")
+    chromium.type("Escape")
+    chromium.until_text("#chosen h2", "h1")
+    assert chromium.run(_BOX) == ""
+    chromium.run("history.back()")
+    chromium.until_text("#chosen h2", "h2")
+    assert chromium.run(_BOX) == "db"
+    chromium.run("document.querySelector('.close').focus()")
+    chromium.type("Enter")
+    chromium.until_text("#chosen h2", "h1")
+    assert chromium.focused() == f"host-{name_of(1)}"
+    chromium.type("Escape")
+    chromium.until_text("#endpoints h2", "Containers on all hosts (4)")
     assert "<b>job</b>\\x1b" in chromium.text("#endpoints")
     chromium.click("#networks tr[id^=network-shop_back] a")
     chromium.until_text("#endpoints h2", "(2 of 4)")
-    rows = "[...document.querySelectorAll('#endpoints tbody tr')]"
-    assert chromium.run(f"return {rows}.map((r) => [...r.cells].map((c) => c.textContent))") == [
-        ["shop-app-1", "shop_back", "h1", "10.32.8.1/22"],
-        ["shop-db-1", "shop_back", "h2", "10.32.10.1/22"],
-    ]
+    assert chromium.run(_BOX) == "network:shop_back"
+
+
+def test_long_and_wide_names_fit(serve: Serve, chromium: Browser) -> None:
+    site = serve(
+        SimulatedMeshView(["WWW-MAIN-東京本番サーバー一号", "x" * 60, "h3"], unreachable={2})
+    )
+    site.attachments.registry.open([container("shop-production-" * 12)])
+    try:
+        for width in (1280, 390):
+            chromium.resize(width, 600)
+            chromium.open(f"{site.page}?host={name_of(0)}")
+            chromium.until("return document.querySelector('#frame.narrow') || innerWidth > 390")
+            chromium.until("return !document.getAnimations().length")
+            assert chromium.run(_MISFITS) == []
+        chromium.click(f"[id='host-{name_of(1)}'] .dot")
+        chromium.until_text("#chosen h2", "xxx")
+        assert chromium.run(_IN_VIEW, "#chosen dl")
+    finally:
+        chromium.resize(1360, 900)
 
 
 def test_changes_appear_by_themselves(serve: Serve, chromium: Browser) -> None:
@@ -218,17 +271,22 @@ def test_changes_appear_by_themselves(serve: Serve, chromium: Browser) -> None:
     chromium.until_text("#live", "Live")
     assert "Nothing. All is well." in chromium.text("#attention")
     chromium.run("document.querySelector('#host-ce\\\\:01\\\\:00\\\\:00\\\\:00\\\\:03').mark = 1")
-    site.network.unreachable = {3}
+    # A new host is known before it is connected.
+    site.network = replace(site.network, nicks=[*site.network.nicks, "h6"], unreachable={3, 5})
     chromium.until_text("#changes", "h4 is unreachable")
-    assert chromium.spoken("#changes ol") == ("log", "Changes (UTC)")
+    assert chromium.spoken("#changes ol") == ("log", "Changes")
     assert chromium.run("return document.querySelector('#hosts > .unreachable').mark") == 1
-    site.network.slow = {1}
-    site.network.unreachable = set()
     site.attachments.registry.open([container("web1", 1, "lo"), container("db", 3)])
-    chromium.until_text("#changes", "h2 became slow: 122 ms")
-    changes = chromium.text("#changes")
-    for text in ("h4 is back", "container db was attached", "container default/frontend"):
-        assert text in changes
+    site.network = replace(site.network, slow={1}, unreachable=set())
+    chromium.until_text("#changes", "h6 joined")
+    assert sorted(chromium.run(_CHANGES)) == [
+        "container db was attached",
+        "container default/frontend-7d9c5b6f4-x2x8p was detached",
+        "h2 is connected, slow",
+        "h4 is back",
+        "h4 is unreachable",
+        "h6 joined",
+    ]
 
 
 def test_names_are_only_text(serve: Serve, chromium: Browser) -> None:
@@ -256,7 +314,7 @@ def test_names_are_only_text(serve: Serve, chromium: Browser) -> None:
     assert chromium.complaints() == []
 
 
-def test_a_hidden_tab_does_not_poll(serve: Serve, chromium: Browser) -> None:
+def test_a_hidden_tab_does_not_poll_and_misses_no_change(serve: Serve, chromium: Browser) -> None:
     site = serve(SimulatedMeshView.of(3))
     chromium.open(site.page)
     chromium.until_text("#live", "Live")
@@ -266,18 +324,33 @@ def test_a_hidden_tab_does_not_poll(serve: Serve, chromium: Browser) -> None:
     wait = "return (window.begun ??= performance.now()) + 5000 < performance.now()"
     chromium.until(wait)
     assert site.polls <= polls + 1  # one may have been under way
-    polls = site.polls
+    site.attachments.registry.open([container("web1", 1, "lo")])
+    chromium.run("const now = Date.now; Date.now = () => now() + 35000")
     chromium.run(f"{hide} document.dispatchEvent(new Event('visibilitychange'))", False)
-    chromium.until("return performance.now() > window.begun + 5500")
-    assert site.polls > polls
+    chromium.until_text("#changes", "x2x8p was detached")
+    assert chromium.run(_CHANGES)[1].startswith("No updates since ")
 
 
 def test_a_node_that_does_not_respond(serve: Serve, chromium: Browser) -> None:
-    site = serve(SimulatedMeshView.of(3))
+    site = serve(SimulatedMeshView.of(2))
     chromium.open(site.page)
-    chromium.until_text("#live", "Live")
+    site.attachments.registry.open([container("web1", 1, "lo")])
+    chromium.until_text("#changes", "x2x8p was detached")
     site.broken = True
     chromium.until_text("#live", "No response from the node since")
     assert chromium.spoken("#live")[0] == "status"
+    assert chromium.run("return document.title") == "h1: no response"
+    assert chromium.text(".facts") == "no response"
+    assert "All is well" not in chromium.text("#attention")
+    assert chromium.run(_FAINT_TEXTS) == []
+    assert chromium.run("return getComputedStyle(document.querySelector('main')).opacity") == "1"
+    assert chromium.run(
+        f"scrollTo(0, 9999); {_IN_VIEW.replace('return', 'return scrollY &&')}", "#live"
+    )
+    site.attachments.registry.open([])
     site.broken = False
     chromium.until("return document.querySelector('#live').textContent === 'Live'")
+    assert chromium.run("return document.title") == "h1: ready, 2 hosts"
+    last, gap, first = chromium.run(_CHANGES)
+    assert (last, gap[:16]) == ("container web1 was detached", "No updates since")
+    assert first.endswith("x2x8p was detached")

@@ -16,12 +16,12 @@ from hypothesis import strategies as st
 from msgspec.structs import replace as with_fields
 
 from tests.ui.network import SimulatedMeshView, name_of
-from tests.ui.views import seen
-from weftnet.api.views.overview import overview
-from weftnet.ui.markup import svg
+from tests.ui.views import overview, seen
+from weftnet.ui.markup import html, svg
 from weftnet.ui.mesh_map import Focus, draw_mesh
-from weftnet.ui.page import Query, page
+from weftnet.ui.page import page
 from weftnet.ui.picture import picture
+from weftnet.ui.search import Query
 
 _SVG = "{http://www.w3.org/2000/svg}"
 
@@ -57,14 +57,14 @@ def test_busier_lines_are_wider() -> None:
 
 def test_a_full_mesh_shows_only_its_missing_connections():
     view = replace(SimulatedMeshView.of(8), unreachable=set()).view()
-    assert 'class="link' not in picture(overview(view, (), {}), "now")
+    assert 'class="link' not in picture(overview(view), "now")
     ends = {name_of(1), name_of(2)}
     peers = tuple(
         with_fields(peer, connections=[c for c in peer.connections if {c.peer, peer.peer} != ends])
         for peer in view.membership.peers
     )
     view = with_fields(view, membership=with_fields(view.membership, peers=peers))
-    drawn = shapes(picture(overview(view, (), {}), "now"))
+    drawn = shapes(picture(overview(view), "now"))
     assert [key for key in drawn if key.startswith(("gap-", "link-"))] == [
         f"gap-{name_of(1)}-{name_of(2)}"
     ]
@@ -88,17 +88,16 @@ def test_a_small_mesh_shows_every_connection_clear_of_other_hosts(size: int) -> 
 
 
 def test_a_nearly_empty_range_is_one_line():
-    html = page(seen(replace(SimulatedMeshView.of(5), used=0.05)), Query())
-    assert "10.32.0.0/16: 3,275 of 65,536 addresses in use" in html
-    assert "piece-" not in html
+    text = html(page(seen(replace(SimulatedMeshView.of(5), used=0.05)), Query()))
+    assert "10.32.0.0/16: 3,275 of 65,536 addresses in use" in text
+    assert "piece-" not in text
 
 
 def test_a_chosen_host_shows_its_connections() -> None:
-    view = seen(SimulatedMeshView.of(60), str(name_of(7)))
-    assert len(view.links) == 57  # without the one that is unreachable, itself, and this host
-    html = page(view, Query(str(name_of(7))))
-    assert html.count('class="link chosen many"') == 57
-    assert ">rack1-08</text>" in html
+    view = seen(SimulatedMeshView.of(60))  # 57 without the unreachable one, itself, and this host
+    text = html(page(view, Query(str(name_of(7)))))
+    assert text.count('class="link chosen many"') == 57
+    assert ">rack1-08</text>" in text
 
 
 @pytest.mark.slow
@@ -112,9 +111,9 @@ def test_any_name_is_text(nicks: list[str], find: str) -> None:
     drawn = ET.fromstring(picture(view, "now"))
     tags = {each.tag.removeprefix(_SVG) for each in drawn.iter()}
     assert tags <= {"svg", "title", "style", "rect", "text", "tspan", "g", "path", "circle"}
-    html = page(view, Query("", find))
-    assert html.count("<script") == 1
-    assert html.count("<html") == 1
+    text = html(page(view, Query("", find)))
+    assert text.count("<script") == 1
+    assert text.count("<html") == 1
 
 
 @pytest.mark.parametrize("size", [1, 2, 5, 30, 100])
@@ -125,4 +124,4 @@ def test_the_web_ui_has_the_same_picture(size: int) -> None:
     drawn = svg(alone).removeprefix("<g>").removesuffix("</g>\n")
     assert drawn in picture(view, "now")
     circles = drawn.count("<circle")
-    assert page(view, Query()).count("<circle") == circles == size - 1
+    assert html(page(view, Query())).count("<circle") == circles == size - 1

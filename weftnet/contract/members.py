@@ -8,6 +8,7 @@ accepts no host without a listed key.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from enum import StrEnum
 from typing import Final
 
@@ -84,6 +85,12 @@ class MemberRecord(msgspec.Struct, frozen=True, rename="pascal"):
         return f"{self.name}({self.current_nick})"
 
 
+def by_name(members: Iterable[MemberRecord]) -> dict[str, MemberRecord]:
+    """Return one record for each peer name. For a host that has joined again, it is the new one."""
+    order = list(MemberRole)
+    return {each.name: each for each in sorted(members, key=lambda each: -order.index(each.role))}
+
+
 class MembersView(msgspec.Struct, frozen=True, rename="pascal"):
     """The member list of one node.
 
@@ -97,13 +104,6 @@ class MembersView(msgspec.Struct, frozen=True, rename="pascal"):
     key: str
     members: tuple[MemberRecord, ...]
     tokens: int = 0
-
-    @property
-    def by_name(self) -> dict[str, MemberRecord]:
-        """One record for each peer name. For a host that has joined again, it is the new one."""
-        order = list(MemberRole)
-        ranked = sorted(self.members, key=lambda each: order.index(each.role), reverse=True)
-        return {each.name: each for each in ranked}
 
     @property
     def counts(self) -> dict[MemberRole, int]:

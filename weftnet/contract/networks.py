@@ -122,3 +122,47 @@ class NetworkEndpoint(msgspec.Struct, frozen=True):
     def rank(self, origin: int) -> tuple[int, ...]:
         """Return the key by which the greatest copy holds the names; ``origin`` is its peer."""
         return self.term is not None, self.term or 0, self.unique, -origin
+
+
+class HostRecord(msgspec.Struct, frozen=True, rename="pascal"):
+    """A host in the API's lists: its nickname, or else its name, and its peer name."""
+
+    host: str
+    peer: str
+    reachable: bool
+
+
+class NetworkRecord(msgspec.Struct, frozen=True, rename="pascal"):
+    """A network in ``GET /networks``."""
+
+    name: str
+    kind: str
+    subnets: list[str]
+    gateways: list[str]
+    internal: bool
+    isolated: bool
+    conflict: str
+    hosts: list[HostRecord]
+    containers: int
+
+
+class EndpointRecord(msgspec.Struct, frozen=True, rename="pascal"):
+    """An endpoint in ``GET /endpoints``."""
+
+    network: str
+    container: str
+    label: str
+    host: str
+    peer: str
+    addresses: list[str]
+    names: tuple[str, ...]
+    ready: bool
+    unused: bool
+
+
+class NetworkList(msgspec.Struct, frozen=True):
+    """The networks and endpoints of all hosts, and the hosts that announce none, as Weave Net."""
+
+    networks: list[NetworkRecord]
+    endpoints: list[EndpointRecord]
+    unlisted: list[HostRecord]

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import re
+import unicodedata
 from typing import Final
 
 from weftnet.base.text import milliseconds
-from weftnet.ui.overview import Host, State
+from weftnet.ui.overview import Host, Overview, State
 
 _STEPS: Final = ("bit/s", "kbit/s", "Mbit/s", "Gbit/s", "Tbit/s")
 #: A rate below this counts as idle, since gossip and heartbeats continue in an idle network.
@@ -51,14 +52,26 @@ def natural(name: str) -> tuple[tuple[str, int], ...]:
     return tuple(zip(parts[::2], [*numbers, -1], strict=True))
 
 
+def letters(text: str) -> float:
+    """Estimate the width of a text, in average lower-case letters. SVG cannot fit a box to text."""
+    return sum(map(_letter, text))
+
+
+def _letter(char: str) -> float:
+    if unicodedata.east_asian_width(char) in "WF" or char in "MWmw…":
+        return 1.7
+    return 1.25 if char.isupper() else 1.0
+
+
 def shortened(name: str, length: int) -> str:
-    """Shorten a name to ``length`` characters by dropping its domain, and then its middle."""
-    if len(name) > length and (found := _WITH_DOMAIN.fullmatch(name)):
+    """Shorten a name to the width of ``length`` letters: drop its domain, and then its middle."""
+    if letters(name) > length and (found := _WITH_DOMAIN.fullmatch(name)):
         name = found[1]
-    if len(name) <= length:
-        return name
-    tail = (length - 1) // 2
-    return f"{name[: length - 1 - tail]}…{name[len(name) - tail :]}"
+    text, kept = name, min(len(name), length)
+    while letters(text) > length and kept > 0:
+        kept -= 1
+        text = f"{name[: kept - kept // 2]}…{name[len(name) - kept // 2 :]}"
+    return text
 
 
 def short_id(ident: str) -> str:
@@ -72,7 +85,7 @@ def short_id(ident: str) -> str:
 def figures(host: Host) -> str:
     """Return the state of a host in a few words: its fault, or its latency and throughput."""
     if host.state is State.RELAYED:
-        return f"through {shortened(host.via_name, 16)}"
+        return f"via {shortened(host.relay, 16)}"
     if not host.is_direct:
         return host.state.value
     parts = [headline(host)]
@@ -83,25 +96,20 @@ def figures(host: Host) -> str:
 
 def headline(host: Host) -> str:
     """Return the one fact about a host that matters most, in at most 13 characters."""
-    if host.state in (State.PENDING, State.SILENT):
-        return host.state.name.lower()
     if not host.is_direct:
         return host.state.value
-    if host.degraded:
+    if host.fault:
         return "degraded"
     return "" if host.rtt_ms is None else latency(host.rtt_ms) + (", slow" if host.slow else "")
 
 
-def spoken(host: Host) -> str:
+def spoken(view: Overview, host: Host) -> str:
     """Return a host's description for screen readers."""
-    is_relayed = host.state is State.RELAYED
-    parts = [host.condition if is_relayed else host.state.value]
+    parts = [host.condition]
     if host.rtt_ms is not None:
-        parts.append(f"{'slow, ' if host.slow else ''}latency {latency(host.rtt_ms)}")
+        parts.append(f"latency {latency(host.rtt_ms)}")
     if host.traffic is not None and host.traffic.total >= QUIET_BPS:
         parts += [f"sends {rate(host.traffic.sent)}", f"receives {rate(host.traffic.received)}"]
-    if host.degraded and not is_relayed:
-        parts.append(host.degraded)
-    if host.owned:
-        parts.append(f"{host.used:,} of {count(host.owned, 'address', 'addresses')} in use")
+    if owned := view.owned[host.key]:
+        parts.append(f"{view.used[host.key]:,} of {count(owned, 'address', 'addresses')} in use")
     return f"{host.name}: {', '.join(parts)}"

@@ -1,8 +1,13 @@
-"""Helpers that build HTML and SVG elements. The serializer escapes all text in them."""
+"""Helpers that build HTML and SVG elements.
+
+They escape unprintable characters, which other peers may send, and the serializer escapes markup.
+"""
 
 from __future__ import annotations
 
-from xml.etree.ElementTree import Element, SubElement, tostring
+from xml.etree.ElementTree import Element, tostring
+
+from weftnet.base.text import printable
 
 __all__ = ["Element", "add", "html", "new", "svg"]
 
@@ -14,14 +19,13 @@ def new(tag: str, text: str = "", /, **attributes: object) -> Element:
     attribute's name, ``_`` becomes ``-``, and a trailing underscore is dropped, as in ``class_``.
     """
     element = Element(tag, _attributes(attributes))
-    element.text = text or None
+    element.text = printable(text) or None
     return element
 
 
 def add(parent: Element, tag: str, text: str = "", /, **attributes: object) -> Element:
     """Add a new element to ``parent``, see :func:`new`."""
-    element = SubElement(parent, tag, _attributes(attributes))
-    element.text = text or None
+    parent.append(element := new(tag, text, **attributes))
     return element
 
 
@@ -35,7 +39,7 @@ def _attributes(given: dict[str, object]) -> dict[str, str]:
 
 def _text(value: object) -> str:
     """Return a value as text. A float is rounded to one decimal place, and ".0" is dropped."""
-    return f"{value:.1f}".removesuffix(".0") if isinstance(value, float) else str(value)
+    return f"{value:.1f}".removesuffix(".0") if isinstance(value, float) else printable(str(value))
 
 
 def html(page: Element) -> str:

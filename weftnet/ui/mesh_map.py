@@ -9,13 +9,15 @@ notable ones.
 
 from __future__ import annotations
 
+import itertools
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Final
 
 import msgspec
 
-from weftnet.ui.formatting import QUIET_BPS, figures, headline, shortened, spoken
+from weftnet.contract.status import PeerRecord
+from weftnet.ui.formatting import QUIET_BPS, figures, headline, letters, shortened, spoken
 from weftnet.ui.layout import DETAILED_MAX, Group, Layout, Point, arrange, in_order
 from weftnet.ui.markup import Element, add
 from weftnet.ui.overview import Host, Level, Overview, State
@@ -23,6 +25,13 @@ from weftnet.ui.overview import Host, Level, Overview, State
 #: A function that returns the URL of the page on which the host with the given key is selected.
 HostLink = Callable[[str], str]
 
+#: Connections between other hosts, each as the ordered pair of their keys.
+type _Pairs = set[tuple[str, str]]
+
+#: Maximum number of other peers for which the picture checks for missing connections.
+_GAPS_PEERS_MAX: Final = 64
+#: Maximum number of other hosts for which the picture has every connection of a full mesh.
+_ALL_LINKS_MAX: Final = 5
 _LEGEND: Final = ((1e6, "1 Mbit/s"), (1e8, "100 Mbit/s"), (1e10, "10 Gbit/s"))
 _LEGEND_HEIGHT: Final = 26.0
 _NAME_LEN: Final = 20
@@ -56,7 +65,7 @@ def draw_labels(
     leaders = add(labels, "g")
     place = _above_and_below if layout.is_narrow else _in_columns
     for host, x, y in place(notable(hosts, chosen), places, layout.middle):
-        classes, at = f"label {host.level.value} {host.state.name.lower()}", places[host.key]
+        classes, at = f"label {host.classes}", places[host.key]
         path = f"M{x:.1f} {y:.1f}L{at.x:.1f} {at.y:.1f}"
         add(leaders, "path", class_=f"{classes} leader", id=f"leader-{host.key}", d=path)
         _draw_label(add(labels, "g", class_=classes, id=f"label-{host.key}"), host, x, y)
@@ -103,7 +112,7 @@ def notable(hosts: Sequence[Host], chosen: str) -> list[Host]:
     busy.sort(key=lambda host: host.traffic.total if host.traffic else 0.0, reverse=True)
     found += busy[:_BUSY_MAX]
     found += hosts if len(hosts) <= 2 * _COLUMN_MAX else ()
-    return list(dict.fromkeys(found))
+    return list({host.key: host for host in found}.values())
 
 
 def apart(wanted: Sequence[float], distance: float, top: float, bottom: float) -> list[float]:
@@ -123,7 +132,7 @@ def apart(wanted: Sequence[float], distance: float, top: float, bottom: float) -
 
 def _draw_label(label: Element, host: Host, x: float, y: float) -> None:
     name, remark = shortened(host.name, _NAME_LEN), figures(host)
-    width = max(7.8 * len(name), 6.7 * len(remark)) + 20
+    width = max(7.8 * letters(name), 6.7 * letters(remark)) + 20
     add(
         label,
         "rect",
@@ -185,7 +194,7 @@ def draw_mesh(
     places[view.here.key] = layout.middle
     scale = _Scale.of(layout)
     lines = add(parent, "g", aria_hidden="true")
-    _draw_links(lines, view, focus, places, layout)
+    has_gaps = _draw_links(lines, view, focus, places, layout)
     for host in others:
         if host.state not in (State.RELAYED, State.IDLE):
             _draw_line(lines, host, focus, scale, layout, places[host.key])
@@ -194,8 +203,8 @@ def draw_mesh(
     if not layout.has_names:
         wanted = [host for host in others if not focus.leaves_out(host)]
         draw_labels(parent, wanted, places, layout, focus.chosen)
-    _draw_hosts(parent, [view.here, *others], focus, link, scale, layout)
-    return _draw_legend(parent, scale, layout, gaps=bool(view.gaps))
+    _draw_hosts(parent, view, [view.here, *others], focus, link, scale, layout)
+    return _draw_legend(parent, scale, layout, gaps=has_gaps)
 
 
 # Lines ------------------------------------------------------------------------------------------
@@ -203,25 +212,47 @@ def draw_mesh(
 
 def _draw_links(
     parent: Element, view: Overview, focus: Focus, places: dict[str, Point], layout: Layout
-) -> None:
-    """Draw the connections, missing connections and relay paths between the other hosts."""
+) -> bool:
+    """Draw the connections, gaps and relay paths between other hosts. Return True if gaps exist."""
+    links, gaps = _links(view, focus.chosen)
 
     def draw(kind: str, classes: str, one: str, other: str) -> None:
         if one in places and other in places:
             path = _between(places[one], places[other], layout)
             add(parent, "path", class_=classes, id=f"{kind}-{one}-{other}", d=path)
 
-    for one, other in sorted(view.links):
+    for one, other in sorted(links):
         if focus.chosen in (one, other):
             draw("link", "link chosen" if layout.has_names else "link chosen many", one, other)
         elif not layout.is_narrow:
             draw("link", "link", one, other)
-    for one, other in sorted(view.gaps):
+    for one, other in sorted(gaps):
         draw("gap", "link gap", one, other)
     for host in view.hosts:
-        is_shown = layout.has_names or host.degraded or host.key == focus.chosen
-        if host.state is State.RELAYED and is_shown:
-            draw("relay", f"link relay {host.level.value}", host.via, host.key)
+        is_shown = layout.has_names or host.fault or host.key == focus.chosen
+        if host.state is State.RELAYED and host.path and is_shown:
+            draw("relay", f"link relay {host.level.value}", host.path.via or "", host.key)
+    return bool(gaps)
+
+
+def _links(view: Overview, chosen: str) -> tuple[_Pairs, _Pairs]:
+    """Return the connections between other hosts that are worth drawing, and the missing ones."""
+    router = view.report.router
+    others = [peer for peer in router.peers if peer.name != router.name]
+    of_chosen = _pairs((peer for peer in others if peer.name == chosen), router.name)
+    if len(others) > _GAPS_PEERS_MAX or router.thin_mesh:
+        return of_chosen, set()
+    present = _pairs(others, router.name)
+    missing = set(itertools.combinations(sorted(peer.name for peer in others), 2)) - present
+    if len(missing) < len(present):
+        drawn = present if len(others) <= _ALL_LINKS_MAX else of_chosen
+        return drawn, missing if len(missing) <= len(others) else set()
+    return present if len(others) <= DETAILED_MAX else of_chosen, set()
+
+
+def _pairs(peers: Iterable[PeerRecord], here: str) -> _Pairs:
+    ends = ((peer.name, one.name) for peer in peers for one in peer.connections if one.established)
+    return {(min(pair), max(pair)) for pair in ends if here not in pair}
 
 
 def _between(start: Point, end: Point, layout: Layout) -> str:
@@ -252,7 +283,7 @@ def _draw_line(
     command = f"Q{start.x:.1f} {end.y:.1f} " if layout.is_narrow and layout.has_names else "L"
     add(
         *(parent, "path"),
-        class_=f"line {host.level.value} {host.state.name.lower()}{faint}",
+        class_=f"line {host.classes}{faint}",
         id=f"line-{host.key}",
         d=f"M{start.x:.1f} {start.y:.1f}{command}{end.x:.1f} {end.y:.1f}",
         stroke_width=scale.width(host.traffic.total if host.traffic else 0.0),
@@ -285,6 +316,7 @@ def _draw_legend(parent: Element, scale: _Scale, layout: Layout, *, gaps: bool) 
 
 def _draw_hosts(
     parent: Element,
+    view: Overview,
     hosts: Sequence[Host],
     focus: Focus,
     link: HostLink | None,
@@ -303,7 +335,7 @@ def _draw_hosts(
             more["aria_selected"] = "true" if chosen else "false"
             more["tabindex"] = 0 if is_entry else -1
             more["href"] = link("" if chosen else host.key)
-        classes = ["host", host.level.value, host.state.name.lower()]
+        classes = ["host", host.classes]
         classes += ["chosen"] * chosen + ["faint"] * focus.leaves_out(host)
         shape = add(
             *(shapes, "g" if link is None else "a"),
@@ -312,7 +344,7 @@ def _draw_hosts(
             transform=f"translate({place.x:.1f} {place.y:.1f})",
             **more,
         )
-        add(shape, "title", spoken(host))
+        add(shape, "title", spoken(view, host))
         if host is hosts[0]:
             _draw_here(shape, host, place)
         else:
@@ -321,7 +353,7 @@ def _draw_hosts(
 
 def _draw_here(shape: Element, host: Host, place: Point) -> None:
     name = shortened(host.name, _NAME_LEN)
-    width = max(56.0, 8.4 * len(name) + 28)
+    width = max(56.0, 8.4 * letters(name) + 28)
     left = max(-width / 2, 16 - place.x)  # next to the edge, a long name extends to the right
     add(shape, "rect", class_="dot", x=left, y=-17.0, width=width, height=34.0, rx=17.0)
     add(shape, "text", name, class_="middle", x=left + width / 2, y=5.0)
@@ -332,7 +364,7 @@ def _draw_other(shape: Element, host: Host, radius: float, place: Point, layout:
         add(shape, "circle", class_="dot", r=radius if host.level is Level.GOOD else radius + 2)
         return
     add(shape, "circle", class_="dot", r=radius)
-    if host.state is State.UNREACHABLE:
+    if host.is_absent:
         arm = f"{radius * 0.45:.1f}"
         cross = f"M-{arm} -{arm}L{arm} {arm}M-{arm} {arm}L{arm} -{arm}"
         add(shape, "path", class_="cross", d=cross)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Final
 
-from weftnet.ui.overview import Traffic
+import msgspec
 
 #: Minimum interval between readings. An earlier call gets the previous result, so that several
 #: viewers share one reading.
@@ -15,6 +15,18 @@ LONGEST_S: Final = 30.0
 
 #: Bytes sent and received, by host or interface.
 Counts = Mapping[str, tuple[int, int]]
+
+
+class Traffic(msgspec.Struct, frozen=True):
+    """Bits per second, sent and received by the host or container that has this traffic."""
+
+    sent: float
+    received: float
+
+    @property
+    def total(self) -> float:
+        """Bits per second in both directions."""
+        return self.sent + self.received
 
 
 class Meter:

@@ -2,118 +2,75 @@
 
 from __future__ import annotations
 
+import json
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence, Sized
+from collections.abc import Iterator, Sequence
 from typing import Final
-from urllib.parse import urlencode
 
-import msgspec
-
-from weftnet.base.ip import split_host_port
+from weftnet.base.text import list_some, printable
+from weftnet.contract import flow_cache
 from weftnet.contract.members import KEY_SHOWN_LEN
+from weftnet.contract.networks import NetworkList
+from weftnet.contract.overlays import FAST, SLEEVE, TCP
+from weftnet.contract.status import ConnectionRecord, DirectPath
 from weftnet.ui.findings import findings
-from weftnet.ui.formatting import count, latency, natural, rate, short_id
+from weftnet.ui.formatting import count, latency, rate, short_id, shortened
 from weftnet.ui.layout import NARROW_WIDTH, WIDTH
-from weftnet.ui.markup import Element, add, html, new
+from weftnet.ui.markup import Element, add, new
 from weftnet.ui.mesh_map import Focus, draw_mesh
-from weftnet.ui.overview import (
-    Container,
-    DenialList,
-    Host,
-    Level,
-    NetworkList,
-    Overview,
-    State,
-    Traffic,
-)
+from weftnet.ui.meter import Traffic
+from weftnet.ui.overview import Container, DenialList, Host, Level, Overview, State
 from weftnet.ui.range_bar import HEIGHT as RANGE_HEIGHT
-from weftnet.ui.range_bar import draw_range, is_worth_drawing, summary
+from weftnet.ui.range_bar import draw_range, is_worth_drawing, ranges, summary
+from weftnet.ui.search import NETWORK, Found, Query
 
+#: Maximum number of rows in a table that grows with the network's containers or its past.
+ROWS_MAX: Final = 200
+_HITS_MAX: Final = 50
+_HOSTS_SHOWN: Final = 6
+_RELEASE_LEN: Final = 24
 _COMMAND: Final = re.compile(r"'((?:weft|docker|podman|sysctl|modprobe|ip) [^']+)'")
 #: The pictures' own margins, which the page does not need.
 _MARGIN: Final = 12
-_HOSTS_SHOWN: Final = 6
-_FORMER_SHOWN: Final = 100
-_MEMBER_COLUMNS: Final = ("Role", "Key")
-_PATH_COLUMNS: Final = ("Latency", "Sends", "Receives", "Addresses in use", "Address")
-_CONTAINER_COLUMNS: Final = ("Container", "Addresses", "Sends", "Receives", "Interface", "ID")
-_DENIAL_COLUMNS: Final = (
-    "Time (UTC)",
-    "Node",
-    "Source",
-    "Destination",
-    "Port",
-    "Verdict",
-    "Reason",
-)
+_OVERLAYS: Final = {
+    FAST: "the kernel (fastdp)",
+    SLEEVE: "the router (sleeve)",
+    TCP: "the router, over TCP (tcp)",
+}
+_DENIAL_COLUMNS: Final = "Time (UTC)", "Node", "Source", "Destination", "Port", "Verdict", "Reason"
+
+#: The content of a table's cell. A sequence is a list of addresses, none of which may be wrapped.
+type _Cell = str | Element | Sequence[str]
 
 
-class Query(msgspec.Struct, frozen=True):
-    """The parameters of a request for the page.
-
-    ``chosen`` is the key of the selected host, and ``find`` is the search text. Each may be "".
-    ``narrow`` is true if ``page.js`` has found that the screen is as narrow as a phone's.
-    """
-
-    chosen: str = ""
-    find: str = ""
-    narrow: bool = False
-
-    def link(self, key: str) -> str:
-        """Return the URL of this page with the host ``key`` selected."""
-        asked = {name: text for name, text in (("host", key), ("find", self.find)) if text}
-        return f"/ui?{urlencode(asked)}" if asked else "/ui"
-
-    def matches(self, *texts: str) -> bool:
-        """Return whether any of ``texts`` contains the search text, ignoring case."""
-        return any(self.find.casefold() in text.casefold() for text in texts)
-
-
-def page(
-    view: Overview,
-    query: Query,
-    changes: Iterable[tuple[str, str]] = (),
-    denials: DenialList | None = None,
-    networks: NetworkList | None = None,
-) -> str:
-    """Return the page as HTML. ``changes`` are pairs of time and sentence, newest first."""
-    hosts = [host for host in view.hosts if query.matches(*_search_texts(host))]
-    containers = [
-        one for one in view.containers or () if query.matches(one.name, one.ident, *one.addresses)
-    ]
+def page(view: Overview, query: Query) -> Element:
+    """Return the page's root element."""
+    found = Found(view, query)
     root = new("html", lang="en")
     _add_head(root, view)
     body = add(root, "body")
-    _add_top(body, view, query)
+    matches = len(found.hits) + len(view.denials.rows if view.denials else ())
+    _add_top(body, view, query, count(matches, "match", "matches") if query.wanted else "")
     main = add(body, "main", id="main")
-    _add_findings(main, view)
-    found = frozenset(host.key for host in hosts) if query.find else None
-    if found is not None and containers:
-        found |= {view.here.key}
-    if found is not None:
-        found |= {record.host for record in view.records}
-        found |= {one.host for one in networks.endpoints} if networks else set()
-    _add_map(main, view, query, Focus(query.chosen, found))
-    _add_chosen(main, view, query)
-    _add_changes(main, changes)
-    if denials is not None:
-        _add_denials(main, denials)
-    if view.records:
-        _add_records(main, view, query)
-    if networks is not None:
-        _add_networks(main, networks, query)
-        _add_endpoints(main, networks, query)
+    if query.wanted:
+        _add_hits(main, view, query, found)
+    board = add(main, "div", id="board")
+    middle, side = add(board, "div"), add(board, "div")
+    _add_findings(side, view)
+    shown = frozenset(hit.host for hit in found.hits) if query.wanted else None
+    _add_map(middle, view, query, Focus(query.chosen, shown))
+    _add_changes(middle, view)
+    _add_chosen(side, view, query)
+    if view.denials is not None:
+        _add_denials(main, view.denials)
+    _add_hosts(main, view, query, found)
+    if view.networks is not None:
+        _add_networks(main, view.networks, query, found)
+        _add_endpoints(main, view, view.networks, query, found)
     if view.containers is not None:
-        _add_containers(main, view.containers, containers)
-    _add_hosts(main, view, query, hosts)
-    return html(root)
-
-
-def _search_texts(host: Host) -> Iterator[str]:
-    yield from (host.name, host.former_name, host.key, host.address, host.release)
-    if host.member is not None:
-        yield from (host.member.key, host.member.role)
+        _add_containers(main, view.containers, found.containers)
+    return root
 
 
 def _add_head(root: Element, view: Overview) -> None:
@@ -130,35 +87,27 @@ def _add_head(root: Element, view: Overview) -> None:
 
 def _facts(view: Overview) -> Iterator[tuple[str, str]]:
     """Yield pairs of level and short text that summarise the state of the network."""
-    yield ("good", "ready") if view.ready else ("bad", "not ready")
+    yield ("good", "ready") if view.report.ready else ("bad", "not ready")
     yield "", count(len(view.hosts), "host")
-    unreachable = sum(host.state is State.UNREACHABLE for host in view.hosts)
-    slow = sum(host.slow for host in view.hosts)
-    degraded = sum(host.is_direct and bool(host.degraded) for host in view.hosts)
-    relayed = sum(host.state is State.RELAYED and bool(host.degraded) for host in view.hosts)
-    if len(releases := {host.release for host in view.hosts} - {""}) > 1:
+    if len(releases := set(map(view.release, view.hosts)) - {""}) > 1:
         yield "", count(len(releases), "release")
     if direct := sum(host.state is State.DIRECT for host in view.hosts):
         yield "", count(direct, "direct path")
-    if unreachable:
-        yield "bad", f"{unreachable} unreachable"
-    if slow:
-        yield "warn", f"{slow} slow"
-    if degraded:
-        yield "warn", f"{degraded} degraded"
-    if relayed:
-        yield "warn", f"{relayed} relayed"
-    for state in (State.SILENT, State.PENDING):
-        if number := sum(host.state is state for host in view.hosts):
-            yield "warn", f"{number} {state}"
+    for level in (Level.BAD, Level.WARN):
+        faults = Counter(
+            ("degraded" if host.fault else "slow") if host.is_direct else host.state
+            for host in view.hosts
+            if host.level is level
+        )
+        yield from ((level, f"{number} {fault}") for fault, number in faults.items())
     if view.range_level is not Level.GOOD:
-        yield view.range_level.value, count(view.free(), "free address", "free addresses")
+        yield view.range_level, count(view.free(), "free address", "free addresses")
 
 
-def _add_top(body: Element, view: Overview, query: Query) -> None:
+def _add_top(body: Element, view: Overview, query: Query, matches: str) -> None:
     top = add(body, "header", id="top")
     heading = add(top, "h1", view.here.name)
-    add(heading, "small", f" Weftnet {view.version}")
+    add(heading, "small", f" Weftnet {view.report.version}")
     facts = add(top, "ul", class_="facts", aria_label="Summary")
     for level, text in _facts(view):
         add(facts, "li", text, class_=level or None)
@@ -176,6 +125,7 @@ def _add_top(body: Element, view: Overview, query: Query) -> None:
         aria_keyshortcuts="/",
         autocomplete="off",
     )
+    add(search, "output", matches, id="matches", for_="find")
     add(top, "p", "A snapshot. Reload the page to update it.", id="live", role="status")
 
 
@@ -185,26 +135,25 @@ def _section(main: Element, name: str, title: str) -> Element:
     return section
 
 
+def _add_sentence(parent: Element, tag: str, text: str, level: str = "quiet") -> Element:
+    """Add a text, and render each quoted command in it as ``<code>`` without the quotes."""
+    first, *pieces = _COMMAND.split(printable(text))
+    sentence = add(parent, tag, first, class_=level)
+    for command, tail in zip(pieces[::2], pieces[1::2], strict=True):
+        add(sentence, "code", command).tail = tail
+    return sentence
+
+
 def _add_findings(main: Element, view: Overview) -> None:
-    found = findings(view)
     section = _section(main, "attention", "Needs attention")
-    if not found:
-        add(section, "p", "Nothing. All is well.", class_="quiet")
+    if not (found := findings(view)):
+        _add_sentence(section, "p", "Nothing. All is well.")
         return
     items = add(section, "ul", class_="findings")
     for each in found:
-        item = add(items, "li", class_=each.level.value)
-        _add_sentence(item, f"{each.text} ")
+        item = _add_sentence(items, "li", f"{each.text} ", each.level)
         if each.code:
             add(item, "small", each.code, title="The manual explains the warning under this code")
-
-
-def _add_sentence(parent: Element, text: str) -> None:
-    """Add a text, and render each quoted command in it as ``<code>`` without the quotes."""
-    pieces = _COMMAND.split(text)
-    parent.text = pieces[0]
-    for command, tail in zip(pieces[1::2], pieces[2::2], strict=True):
-        add(parent, "code", command).tail = tail
 
 
 def _add_map(main: Element, view: Overview, query: Query, focus: Focus) -> None:
@@ -214,68 +163,136 @@ def _add_map(main: Element, view: Overview, query: Query, focus: Focus) -> None:
     picture = add(frame, "svg", class_="picture", role="group", aria_labelledby="map-title")
     height = draw_mesh(picture, view, focus, query.link, narrow=query.narrow)
     picture.set("viewBox", f"{_MARGIN} 0 {width:g} {height:g}")
-    if view.addresses is not None and is_worth_drawing(view):
-        bar = add(
-            *(frame, "svg"),
-            class_="picture",
-            role="img",
-            aria_label=f"Addresses {view.addresses.range}: {summary(view)}",
-            viewBox=f"{_MARGIN} 0 {width:g} {RANGE_HEIGHT:g}",
-        )
+    text = f"{ranges(view)}: {summary(view)}" if view.pieces else summary(view)
+    if has_bar := is_worth_drawing(view):
+        box = f"{_MARGIN} 0 {width:g} {RANGE_HEIGHT:g}"
+        label = f"Addresses {text}"
+        bar = add(frame, "svg", class_="picture", role="img", aria_label=label, viewBox=box)
         draw_range(bar, view, query.chosen, narrow=query.narrow)
-        if query.narrow:
-            add(section, "p", summary(view), class_="quiet")
-    elif view.addresses is not None and view.addresses.pieces:
-        add(section, "p", f"{view.addresses.range}: {summary(view)}", class_="quiet")
-    else:
-        add(section, "p", summary(view), class_="quiet")
+    if query.narrow or not has_bar:
+        _add_sentence(section, "p", summary(view) if has_bar else text)
     add(section, "a", "Save as a picture", href="/ui/picture.svg", download="weftnet.svg")
+
+
+def _add_changes(main: Element, view: Overview) -> None:
+    """Add the list of changes, with the states that ``page.js`` compares to fill it."""
+    section = _section(main, "changes", "Changes")
+    named = (host for host in view.hosts if host.path or host.key != host.name)
+    states = {host.key: (host.name, host.brief) for host in named}
+    for one in view.containers or ():
+        states[f"/{one.ident}"] = f"container {printable(one.name)}", "attached"
+    add(section, "ol", role="log", aria_labelledby="changes-title", data_states=json.dumps(states))
+
+
+# The selected host ------------------------------------------------------------------------------
 
 
 def _add_chosen(main: Element, view: Overview, query: Query) -> None:
     """Add the details of the selected host, or of this host if none is selected."""
-    host = view.host(query.chosen) or view.here
+    host = view.by_key.get(query.chosen, view.here)
     section = _section(main, "chosen", host.name)
     if query.chosen:
         add(section, "a", "Close", class_="close", href=query.link(""))
     items = add(section, "dl")
-    for name, value in _properties(view, host):
-        add(items, "dt", name)
-        add(items, "dd", value)
+    for name, value in _details(view, host).items():
+        if _fill(shown := new("dd"), value):
+            items.extend((new("dt", name), shown))
 
 
-def _properties(view: Overview, host: Host) -> Iterator[tuple[str, str]]:
-    yield "State", host.condition
-    if host.address:
-        yield "Address", host.address
-    if split_host_port(host.key)[0] != host.address:
-        yield "Peer name", host.key
-    known = {"Joined as": host.former_name, "Release": host.release}
-    if host.member is not None:
-        known |= {"Role": _role(host), "Key": _key(host), "Signed by": host.member.signer}
-    known["Encryption"] = host.encryption
-    yield from ((name, text) for name, text in known.items() if text)
-    if host.rtt_ms is not None:
-        yield "Latency", latency(host.rtt_ms)
-    if host.traffic is not None:
-        yield f"Sends to {view.here.name}", rate(host.traffic.sent)
-        yield f"Receives from {view.here.name}", rate(host.traffic.received)
-    yield from host.path
-    if host.owned:
-        yield "Its addresses", f"{host.used:,} of {host.owned:,} in use"
-    if links := sum(host.key in link for link in view.links):
-        yield "Other connections", count(links, "host")
+def _properties(view: Overview, host: Host) -> dict[str, _Cell]:
+    """Return what both the details of a host and its row show, by title."""
+    found: dict[str, _Cell] = {"State": host.condition, "Address": [host.address]}
+    release = shortened(printable(view.release(host)), _RELEASE_LEN)
+    found["Release"] = release if release in ("", view.report.version) else new("b", release)
+    if view.report.members:
+        member = host.member
+        found["Role"] = member.role + (", replaced" if member.replaced else "") if member else ""
+        found["Key"] = member.key[:KEY_SHOWN_LEN] if member else ""
+    used, owned = view.used[host.key], view.owned[host.key]
+    return found | {
+        "Encryption": _encryption(view, host),
+        "Latency": "" if host.rtt_ms is None else latency(host.rtt_ms),
+        **_rates(host.traffic),
+        "Addresses in use": f"{used:,} of {owned:,}" if owned else "",
+    }
 
 
-def _add_changes(main: Element, changes: Iterable[tuple[str, str]]) -> None:
-    section = _section(main, "changes", "Changes (UTC)")
-    items = add(section, "ol", role="log", aria_labelledby="changes-title")
-    for clock, text in changes:
-        item = add(items, "li", id=f"change-{clock}-{text}".replace(" ", "-"))
-        add(item, "time", clock, datetime=f"{clock}Z").tail = f" {text}"
+def _encryption(view: Overview, host: Host) -> str:
+    if host is view.here or host.relay:
+        enabled = "enabled" if host is view.here else "hop by hop"
+        return enabled if view.report.router.encryption else "none"
+    if isinstance(host.link, ConnectionRecord) and host.link.trusted:
+        return "none, trusted subnet"
+    return (host.link and host.link.cipher) or ""
+
+
+def _details(view: Overview, host: Host) -> dict[str, _Cell]:
+    report, link, path = view.report, host.link, host.path
+    titles = {"Sends": "Traffic from it", "Receives": "Traffic to it"}
+    found = {titles.get(name, name): value for name, value in _properties(view, host).items()}
+    found["Peer name"] = "" if link and link.address == host.key else host.key
+    found["Joined as"] = host.former_name
+    found["Signed by"] = host.member.signer if host.member else ""
+    if path and path.via and not path.is_neighbour:
+        found |= {"Relayed by": host.relay, "Why": path.reason or ""}
+    if isinstance(link, DirectPath):
+        found["Direct path"] = "through a NAT" if link.nat else "to the host's own address"
+    if link and link.loss is not None:
+        found["Packet loss"] = f"{100 * link.loss:.0f} %"
+    if link and host.is_direct:
+        unused = f"not used: {link.not_cached}" if link.not_cached else ""
+        found["Forwarded by"] = _OVERLAYS.get(link.overlay or "", "")
+        found["No fast path"] = (link.overlay == SLEEVE and link.not_fast) or ""
+        found["Flow cache"] = "used" if link.cached else unused
+        found["Largest packet"] = f"{link.mtu:,} bytes" if link.mtu and link.overlay != TCP else ""
+    if host is view.here:
+        exposed, closed = (report.host.exposed, report.host.closed) if report.host else ((), ())
+        found |= {"Exposed as": [one for one in exposed if one not in closed], "Gateway": closed}
+        found["Flow cache"] = flow_cache.summary(report.flow_cache) if report.flow_cache else ""
+        for last in report.restarts[-1:]:
+            found["Last restart"] = f"{last.time}, {last.subject} {last.reason}"
+    elif links := sum(
+        link.established and link.name != view.here.key
+        for peer in report.router.peers
+        if peer.name == host.key
+        for link in peer.connections
+    ):
+        found["Other connections"] = count(links, "host")
+    return found
 
 
 # Tables -----------------------------------------------------------------------------------------
+
+
+def _add_hits(main: Element, view: Overview, query: Query, found: Found) -> None:
+    """Add the best matches of all kinds. Enter in the search box follows the first link."""
+    hits, denied = found.hits[:_HITS_MAX], view.denials.rows if view.denials else ()
+    section = _section(main, "hits", f"Found ({_share(len(hits), len(found.hits))})")
+    for hit in hits:
+        host = view.by_key.get(hit.host)
+        link = query.link(hit.host) if hit.host else _network_link(hit.name, query)
+        name = new("a", hit.name, href=link)
+        name.tail = printable(f" ({hit.matched})") if hit.matched else ""
+        place = hit.host if host is None else host.name + f" ({host.state})" * host.is_absent
+        _add_row(section, {"Name": name, "Kind": hit.kind, "Host": place, "Address": hit.addresses})
+    if denied:
+        add(add(section, "p"), "a", count(len(denied), "denied connection"), href="#denials")
+    elif not hits:
+        add(section, "p", "Nothing matches.")
+    _add_omissions(section, view)
+
+
+def _add_omissions(section: Element, view: Overview) -> None:
+    """Say whose containers this node does not know, so that nobody takes them for gone."""
+    if view.networks is None:
+        _add_sentence(section, "p", "This node lists only the containers of its own host.")
+        return
+    absent = [host.name for host in view.hosts if host.is_absent]
+    unlisted = [each.host for each in view.networks.unlisted]
+    for hosts, why in ((absent, "that are not reachable"), (unlisted, "without named networks")):
+        if hosts:
+            text = f"Not listed: the containers of hosts {why} ({list_some(hosts, _HOSTS_SHOWN)})."
+            _add_sentence(section, "p", text, "warn" if hosts is absent else "quiet")
 
 
 def _add_denials(main: Element, denials: DenialList) -> None:
@@ -284,175 +301,121 @@ def _add_denials(main: Element, denials: DenialList) -> None:
             "To see them here, run 'weft ui --denials' in this node's pod, and open the link that "
             "it prints. A link ends after 8 hours, or when the node restarts."
         )
-        section = _section(main, "denials", "Denied connections")
-        _add_sentence(add(section, "p", class_="quiet"), text)
+        _add_sentence(_section(main, "denials", "Denied connections"), "p", text)
         return
-    share = _share(denials.rows, range(denials.total))
+    share = _share(len(denials.rows), denials.total)
     title = f"Denied connections on {count(denials.nodes, 'node')} ({share})"
     section = _section(main, "denials", title)
-    if denials.gaps:
-        items = add(section, "ul", class_="findings")
-        for gap in denials.gaps:
-            _add_sentence(add(items, "li", class_="warn"), f"{gap[0].upper()}{gap[1:]}.")
+    for gap in denials.gaps:
+        _add_sentence(section, "p", f"{gap[0].upper()}{gap[1:]}.", "warn")
     if not denials.rows:
-        add(section, "p", "None matches." if denials.total else "None so far.", class_="quiet")
-        return
-    rows = _table(section, _DENIAL_COLUMNS)
-    for one in denials.rows:
-        row = add(rows, "tr", id=f"denial-{one.number}")
-        add(add(row, "th", scope="row"), "time", one.clock, datetime=f"{one.clock}Z")
-        for text in (one.node, one.source, one.destination, one.service):
-            add(row, "td", text)
-        add(row, "td", one.verdict, class_="audited" if one.audited else "denied")
-        add(row, "td", one.reason, class_="reason")
+        _add_sentence(section, "p", "None matches." if denials.total else "None so far.")
+    for number, is_audited, texts in denials.rows:
+        cells: dict[str, _Cell] = dict(zip(_DENIAL_COLUMNS, texts, strict=True))
+        _add_row(section, cells, f"denial-{number}", Level.WARN if is_audited else Level.BAD)
 
 
-def _add_networks(main: Element, found: NetworkList, query: Query) -> None:
-    share = _share(found.networks, range(found.networks_total))
-    section = _section(main, "networks", f"Networks ({share})")
-    rows = _table(section, ("Network", "Subnets", "Kind", "Containers", "Hosts"))
-    for one in found.networks:
-        level = Level.BAD.value if one.kind == "conflict" else None
-        row = add(rows, "tr", id=f"network-{one.name}-{one.subnets[0]}", class_=level)
-        link = Query(find=one.name).link(query.chosen)
-        add(add(row, "th", scope="row"), "a", one.name, href=link)
-        for text in (
-            ", ".join(one.subnets),
-            one.kind,
-            f"{one.containers:,}",
-            _host_list(one.hosts),
-        ):
-            add(row, "td", text)
+def _add_hosts(main: Element, view: Overview, query: Query, found: Found) -> None:
+    """Add a row for each host. Former members have one only if the search finds them."""
+    former, hosts = found.former[:ROWS_MAX], found.hosts
+    title = f"Hosts ({_share(len(hosts), len(view.hosts))})"
+    if former:
+        title += f" and former members ({_share(len(former), len(view.former))})"
+    section = _section(main, "list", title)
+    if members := view.report.members:
+        line = _add_sentence(section, "p", f"{members.summary}. ")
+        for state, number in Counter(each.state for each in view.former).items():
+            link = Query(find=state).link(query.chosen)
+            add(line, "a", f"Show {count(number, f'{state} host')}", href=link).tail = " "
+    if not query.wanted:
+        hosts = sorted(hosts, key=lambda one: list(Level).index(one.level))
+    for host in (*hosts, *former):
+        name = new("a", host.name, href=query.link(host.key))
+        name.tail = printable(f" (joined as {host.former_name})") if host.former_name else ""
+        _add_row(section, {"Host": name, **_properties(view, host)}, f"row-{host.key}", host.level)
 
 
-def _add_endpoints(main: Element, found: NetworkList, query: Query) -> None:
-    shown = {(one.host, one.ident) for one in found.endpoints}
-    share = _share(shown, range(found.containers_total))
+def _network_link(name: str, query: Query) -> str:
+    return Query(find=NETWORK + name).link(query.chosen)
+
+
+def _add_networks(main: Element, known: NetworkList, query: Query, found: Found) -> None:
+    shown = found.networks[:ROWS_MAX]
+    section = _section(main, "networks", f"Networks ({_share(len(shown), len(known.networks))})")
+    for one in shown:
+        hosts = [each.host + ("" if each.reachable else " (unreachable)") for each in one.hosts]
+        cells: dict[str, _Cell] = {
+            "Network": new("a", one.name, href=_network_link(one.name, query)),
+            "Subnets": one.subnets,
+            "Kind": one.kind,
+            "Containers": f"{one.containers:,}",
+            "Hosts": list_some(hosts, _HOSTS_SHOWN),
+        }
+        level = Level.BAD if one.conflict else None
+        _add_row(section, cells, f"network-{one.name}-{one.subnets[0]}", level)
+
+
+def _add_endpoints(
+    main: Element, view: Overview, known: NetworkList, query: Query, found: Found
+) -> None:
+    shown = found.endpoints[:ROWS_MAX]
+    share = _share(*(len({(e.peer, e.container) for e in of}) for of in (shown, known.endpoints)))
     section = _section(main, "endpoints", f"Containers on all hosts ({share})")
-    if found.unlisted:
-        hosts = _host_list(found.unlisted)
-        text = f"Not listed: the containers of hosts without named networks ({hosts})."
-        add(section, "p", text, class_="quiet")
-    if not found.endpoints:
-        add(section, "p", "None matches." if found.endpoints_total else "None yet.", class_="quiet")
-        return
-    rows = _table(section, ("Container", "Network", "Host", "Addresses"))
-    for one in found.endpoints:
-        row = add(rows, "tr", id="-".join(("endpoint", one.host, one.ident, *one.addresses[:1])))
-        add(row, "th", one.name, scope="row", title=one.ident)
-        add(row, "td", one.network)
-        add(add(row, "td"), "a", one.host_name, href=query.link(one.host))
-        add(row, "td", ", ".join(one.addresses))
-
-
-def _host_list(hosts: Sequence[str]) -> str:
-    more = len(hosts) - _HOSTS_SHOWN
-    return ", ".join(hosts[:_HOSTS_SHOWN]) + (f" and {more:,} more" if more > 0 else "")
+    _add_omissions(section, view)
+    for one in shown:
+        cells: dict[str, _Cell] = {
+            "Container": new("span", one.label or short_id(one.container), title=one.container),
+            "Network": one.network,
+            "Host": new("a", one.host, href=query.link(one.peer)),
+            "Addresses": one.addresses,
+        }
+        _add_row(section, cells, "-".join(("endpoint", one.peer, one.container, *one.addresses)))
 
 
 def _add_containers(main: Element, all_: Sequence[Container], found: Sequence[Container]) -> None:
-    share = _share({one.ident for one in found}, {one.ident for one in all_})
+    share = _share(*(len({one.ident for one in each}) for each in (found, all_)))
     section = _section(main, "containers", f"Containers on this host ({share})")
     if not all_:
-        text = "None yet. Connect one with 'weft attach NAME'."
-        _add_sentence(add(section, "p", class_="quiet"), text)
-        return
-    rows = _table(section, _CONTAINER_COLUMNS)
-    for one in sorted(found, key=lambda one: (natural(one.name), one.interface)):
-        row = add(rows, "tr", id=f"container-{one.ident}-{one.interface}")
-        add(row, "th", one.name, scope="row", title=one.ident)
-        add(row, "td", ", ".join(one.addresses) or "–")
-        _add_traffic(row, one.traffic)
-        add(row, "td", one.interface)
-        add(row, "td", short_id(one.ident))
+        _add_sentence(section, "p", "None yet. Connect one with 'weft attach NAME'.")
+    for one in found:
+        cells: dict[str, _Cell] = {"Container": one.name, "Addresses": one.addresses}
+        cells |= {**_rates(one.traffic), "Interface": one.interface, "ID": short_id(one.ident)}
+        _add_row(section, cells, f"container-{one.ident}-{one.interface}")
 
 
-def _add_records(main: Element, view: Overview, query: Query) -> None:
-    rows = _table(_section(main, "names", "DNS names in the network"), ("Name", "Address", "Host"))
-    for record in view.records:
-        row = add(rows, "tr")
-        add(row, "th", record.name, scope="row")
-        add(row, "td", record.address)
-        host = view.host(record.host)
-        add(
-            add(row, "td"),
-            "a",
-            record.host if host is None else host.name,
-            href=query.link(record.host),
-        )
+def _add_row(
+    section: Element, cells: dict[str, _Cell], name: str | None = None, level: str | None = None
+) -> None:
+    """Add a row to the section's table. The first row creates the table and its heading."""
+    if (rows := section.find("div/table/tbody")) is None:
+        frame = add(section, "div", class_="table")
+        table = add(frame, "table", aria_labelledby=f"{section.get('id')}-title")
+        add(add(table, "thead"), "tr").extend(new("th", column, scope="col") for column in cells)
+        rows = add(table, "tbody")
+    row = add(rows, "tr", id=name, class_=level)
+    (_, heading), *others = cells.items()
+    _fill(add(row, "th", scope="row"), heading)
+    for column, cell in others:
+        if not _fill(shown := add(row, "td", data_column=column), cell):
+            shown.text, shown.attrib["class"] = "–", "none"
 
 
-def _add_hosts(main: Element, view: Overview, query: Query, found: Sequence[Host]) -> None:
-    """Add a row for each host. Former members have one only if the search finds them."""
-    former = [each for each in view.former if query.find and query.matches(*_search_texts(each))]
-    title = f"Hosts ({_share(found, view.hosts)})"
-    if former:
-        title += f" and former members ({_share(former[:_FORMER_SHOWN], view.former)})"
-    section = _section(main, "list", title)
-    if view.members:
-        _add_member_counts(section, view, query)
-    member_columns = _MEMBER_COLUMNS if view.members else ()
-    rows = _table(
-        section, ("Host", "State", "Release", *member_columns, "Encryption", *_PATH_COLUMNS)
-    )
-    urgency = list(Level)[::-1]
-    for hosts in (found, former[:_FORMER_SHOWN]):
-        for host in sorted(hosts, key=lambda one: (urgency.index(one.level), natural(one.name))):
-            _add_host(rows, view, query, host)
+def _fill(parent: Element, cell: _Cell) -> bool:
+    """Put a cell's content into ``parent``. Return whether it has any."""
+    if isinstance(cell, str):
+        parent.text = printable(cell)
+    elif isinstance(cell, Element):
+        parent.append(cell)
+    else:
+        for text in filter(None, cell):
+            add(parent, "span", text, class_="address").tail = " "
+    return bool(parent.text or len(parent))
 
 
-def _add_member_counts(section: Element, view: Overview, query: Query) -> None:
-    line = add(section, "p", f"{view.members}. ", class_="quiet")
-    for role, number in Counter(each.member.role for each in view.former if each.member).items():
-        link = Query(find=role).link(query.chosen)
-        add(line, "a", f"Show {count(number, f'{role} host')}", href=link).tail = " "
+def _rates(traffic: Traffic | None) -> dict[str, _Cell]:
+    sent, received = map(rate, (traffic.sent, traffic.received)) if traffic else ("", "")
+    return {"Sends": sent, "Receives": received}
 
 
-def _add_host(rows: Element, view: Overview, query: Query, host: Host) -> None:
-    def cell(kind: str, text: str) -> None:
-        add(row, "td", text or "–", class_=kind if text else "none")
-
-    row = add(rows, "tr", id=f"row-{host.key}", class_=host.level.value)
-    heading = add(row, "th", scope="row")
-    add(heading, "a", host.name, href=query.link(host.key))
-    if host.former_name:
-        add(heading, "small", f" (joined as {host.former_name})")
-    cell("state", host.condition)
-    cell("fact" if host.release == view.version else "fact other", host.release)
-    if view.members:
-        cell("fact", _role(host))
-        cell("fact key", _key(host))
-    cell("fact encryption", host.encryption)
-    cell("latency", "" if host.rtt_ms is None else latency(host.rtt_ms))
-    _add_traffic(row, host.traffic)
-    add(row, "td", f"{host.used:,} of {host.owned:,}" if host.owned else "–")
-    add(row, "td", host.address or "–")
-
-
-def _role(host: Host) -> str:
-    if host.member is None:
-        return ""
-    return host.member.role + (", replaced" if host.member.replaced else "")
-
-
-def _key(host: Host) -> str:
-    return host.member.key[:KEY_SHOWN_LEN] if host.member else ""
-
-
-def _table(section: Element, columns: Sequence[str]) -> Element:
-    """Add a table with a heading; return the element for its rows."""
-    frame = add(section, "div", class_="table")
-    table = add(frame, "table", aria_labelledby=f"{section.get('id')}-title")
-    heading = add(add(table, "thead"), "tr")
-    for column in columns:
-        add(heading, "th", column, scope="col")
-    return add(table, "tbody")
-
-
-def _add_traffic(row: Element, traffic: Traffic | None) -> None:
-    for bits_per_second in (traffic.sent, traffic.received) if traffic else (None, None):
-        add(row, "td", "–" if bits_per_second is None else rate(bits_per_second))
-
-
-def _share(found: Sized, all_: Sized) -> str:
-    return f"{len(all_)}" if len(found) == len(all_) else f"{len(found)} of {len(all_)}"
+def _share(shown: int, total: int) -> str:
+    return f"{total:,}" if shown == total else f"{shown:,} of {total:,}"

@@ -33,7 +33,7 @@ def picture(view: Overview, moment: str) -> str:
     root = new("svg", xmlns="http://www.w3.org/2000/svg", class_="picture", role="img")
     hosts = f"{view.here.name}: {count(len(view.hosts), 'host')}"
     add(root, "title", f"{hosts}, {moment}. {summary(view)}")
-    add(root, "style", asset("picture.css"))
+    add(root, "style").text = asset("picture.css")
     background = add(root, "rect", class_="background")
     add(root, "text", hosts, class_="title", x=12.0, y=24.0)
     add(root, "text", moment, class_="figure end", x=WIDTH - 12, y=24.0)

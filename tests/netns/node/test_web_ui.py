@@ -102,17 +102,18 @@ async def test_each_host_has_one_row_with_its_relay_release_and_role(tmp_path: P
             for width in (1360, 390):
                 chromium.resize(width, 900)
                 chromium.open(f"http://{address}/ui")
-                chromium.until_text("#attention", ", since UDP to it has stopped")
+                chromium.until_text("#attention", "have stopped answering by UDP: h3")
+                chromium.until_text("#list", "relayed by ")
                 chromium.until_text(".facts", "1 unreachable")
-                rows = {cells[0]: cells[1:6] for cells in chromium.run(HOST_ROWS)}
+                rows = {cells[0]: [cells[1], *cells[3:7]] for cells in chromium.run(HOST_ROWS)}
                 assert list(rows) == ["h4", "h3", "db (joined as h2)", "h1", "h6"]
                 assert rows["h1"][:3] == ["this host", VERSION, "admin"]
-                assert rows["h3"][0].startswith("reached through ")
+                assert rows["h3"][0].startswith("relayed by ")
                 assert rows["h4"][:3] == ["unreachable", "–", "member"]
                 assert rows["h6"] == ["connected", VERSION, "member", key, cipher]
-                assert "not connected yet" not in chromium.text("body")
+                assert "connecting" not in chromium.text("body")
             chromium.click("#list > p a")
-            chromium.until_text("#list tbody", "h5no longer a member")
+            chromium.until_text("#list tbody", "h5revoked")
             assert chromium.complaints() == []
 
     async with Lab(6, containers=0) as lab:

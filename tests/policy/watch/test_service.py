@@ -168,6 +168,9 @@ async def test_other_users_of_the_host_see_no_denials() -> None:
 @pytest.mark.skipif(bool(missing()), reason=f"needs the Debian packages {missing()}")
 @pytest.mark.timeout(240)
 async def test_the_link_opens_the_denials_in_a_browser(tmp_path: Path) -> None:
+    too_wide = """return [...document.querySelectorAll("html, #denials .table")].filter(
+      (each) => each.scrollWidth > each.clientWidth).map((each) => each.tagName)"""
+
     def browse(link: str) -> None:
         with browser(tmp_path) as window:
             window.resize(1360, 1100)
@@ -178,8 +181,15 @@ async def test_the_link_opens_the_denials_in_a_browser(tmp_path: Path) -> None:
             assert "token" not in window.run("return location.href")
             assert OLD[1:] in window.text("#denials")
             assert "<b>bold</b>" in window.text("#denials")
-            window.open(f"{link.partition('#')[0]}?find=lab/")
+            for width in (1280, 390):
+                window.resize(width, 600)
+                assert window.run(too_wide) == []
+            window.type("/", *"lab/ ", "Enter")
             window.until_text("#denials h2", "on 2 nodes (1 of 4)")
+            assert window.text("#matches") == "1 match"
+            window.until("return location.hash === '#denials' && scrollY > 0")
+            window.type("Escape")
+            window.until_text("#denials h2", "on 2 nodes (4)")
             assert not window.complaints()
 
     async with three_nodes() as nodes:

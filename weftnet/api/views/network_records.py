@@ -7,24 +7,25 @@ Ref: docs/reference/http-api.md#networks.
 
 from __future__ import annotations
 
-import heapq
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from ipaddress import IPv4Interface, IPv4Network
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any
+
+import msgspec
 
 from weftnet.api.node_view import NodeView
-from weftnet.api.views.printable import printable
 from weftnet.base.names import PeerName
-from weftnet.contract.networks import DEFAULT_NETWORK, NamedNetwork, NetworkEndpoint
-from weftnet.ui.formatting import natural, short_id
-from weftnet.ui.overview import EndpointRow, NetworkList, NetworkRow
-
-if TYPE_CHECKING:
-    from weftnet.ui.page import Query
-
-#: Maximum number of rows in a table of the web UI, which is rendered every two seconds.
-ROWS_MAX: Final = 200
+from weftnet.contract.networks import (
+    DEFAULT_NETWORK,
+    EndpointRecord,
+    HostRecord,
+    NamedNetwork,
+    NetworkEndpoint,
+    NetworkList,
+    NetworkRecord,
+)
+from weftnet.ui.formatting import natural
 
 
 class NetworksView:
@@ -63,7 +64,7 @@ class NetworksView:
         self._counts = Counter(network for network, _, _ in members)
         self._unlisted = unlisted
 
-    def networks(self) -> list[dict[str, Any]]:
+    def networks(self) -> list[NetworkRecord]:
         """Return the records of all networks, with the default network first."""
         return [self._network(one) for one in self._networks]
 
@@ -72,9 +73,9 @@ class NetworksView:
         if (found := next((one for one in self._networks if one.name == name), None)) is None:
             return None
         members = (each for each in self._endpoints if each[1].network == name)
-        return self._network(found) | {"Endpoints": list(self._records(members))}
+        return {**msgspec.to_builtins(self._network(found)), "Endpoints": self._sorted(members)}
 
-    def hosts(self, name: str) -> list[dict[str, Any]]:
+    def hosts(self, name: str) -> list[HostRecord]:
         """Return the records of the hosts that have a network with this name."""
         return self._hosts(
             {peer for network in self._named.get(name, ()) for peer in network.hosts}
@@ -82,38 +83,13 @@ class NetworksView:
 
     def endpoints(self) -> dict[str, Any]:
         """Return the records of all endpoints, and of the hosts whose endpoints are unknown."""
-        found = list(self._records(self._endpoints))
+        found = self._sorted(self._endpoints)
         return {"Endpoints": found, "UnlistedHosts": self._hosts(self._unlisted)}
 
-    def tables(self, query: Query) -> NetworkList:
-        """Return the first rows for the web UI that match the search."""
-        networks = (self._network_row(one) for one in self._networks)
-        found = [
-            (peer, one)
-            for peer, one in self._endpoints
-            if not query.find
-            or query.matches(one.network, one.label, one.container, self._nick(peer), *one.names)
-            or query.matches(*map(str, one.addresses))
-        ]
-        shown = [one for one in networks if query.matches(one.name, *one.subnets, *one.hosts)]
-        return NetworkList(
-            networks=tuple(shown[:ROWS_MAX]),
-            networks_total=len(self._networks),
-            endpoints=tuple(
-                EndpointRow(
-                    printable(one.container),
-                    printable(one.label or short_id(one.container)),
-                    printable(one.network),
-                    str(peer),
-                    printable(self._nick(peer)),
-                    tuple(map(str, one.addresses)),
-                )
-                for peer, one in heapq.nsmallest(ROWS_MAX, found, key=self._by_container)
-            ),
-            endpoints_total=len(self._endpoints),
-            containers_total=len({(peer, one.container) for peer, one in self._endpoints}),
-            unlisted=tuple(sorted(printable(self._nick(one)) for one in self._unlisted)),
-        )
+    def listed(self) -> NetworkList:
+        """Return all records for the web UI, which sorts the endpoints itself."""
+        endpoints = [self._endpoint(*each) for each in self._endpoints]
+        return NetworkList(self.networks(), endpoints, self._hosts(self._unlisted))
 
     def _network_of(self, peer: PeerName, endpoint: NetworkEndpoint) -> NamedNetwork | None:
         """Return the network of an endpoint.
@@ -127,62 +103,44 @@ class NetworksView:
         subnets = {self._plan.ring_subnet(each.network) for each in endpoint.addresses}
         return max(named, key=lambda one: (one.subnet in subnets, peer in one.hosts))
 
-    def _network(self, network: NamedNetwork) -> dict[str, Any]:
+    def _network(self, network: NamedNetwork) -> NetworkRecord:
         gateway = network.gateway
         gateways = () if gateway is None else self._plan.addresses(IPv4Interface(gateway))
-        return {
-            "Name": network.name,
-            "Kind": _kind(network),
-            "Subnets": [str(one) for one in self._plan.networks(network.subnet)],
-            "Gateways": [str(one.ip) for one in gateways],
-            "Internal": network.internal,
-            "Isolated": network.isolated,
-            "Conflict": network.conflict,
-            "Hosts": self._hosts(network.hosts),
-            "Containers": self._counts[id(network)],
-        }
-
-    def _network_row(self, network: NamedNetwork) -> NetworkRow:
-        return NetworkRow(
-            printable(network.name),
-            _kind(network),
-            tuple(map(str, self._plan.networks(network.subnet))),
-            tuple(sorted((printable(self._nick(one)) for one in network.hosts), key=natural)),
-            self._counts[id(network)],
+        return NetworkRecord(
+            name=network.name,
+            kind=_kind(network),
+            subnets=[str(one) for one in self._plan.networks(network.subnet)],
+            gateways=[str(one.ip) for one in gateways],
+            internal=network.internal,
+            isolated=network.isolated,
+            conflict=network.conflict,
+            hosts=self._hosts(network.hosts),
+            containers=self._counts[id(network)],
         )
 
-    def _records(
-        self, found: Iterable[tuple[PeerName, NetworkEndpoint]]
-    ) -> Iterator[dict[str, Any]]:
-        for peer, one in sorted(found, key=self._order):
-            yield {
-                "Network": one.network,
-                "Container": one.container,
-                "Label": one.label,
-                "Host": self._nick(peer),
-                "Peer": str(peer),
-                "Addresses": [str(address) for address in one.addresses],
-                "Names": one.names,
-                "Ready": one.ready,
-                "Unused": one.is_unused,
-            }
+    def _endpoint(self, peer: PeerName, one: NetworkEndpoint) -> EndpointRecord:
+        return EndpointRecord(
+            *(one.network, one.container, one.label, self._nick(peer), str(peer)),
+            [str(address) for address in one.addresses],
+            *(one.names, one.ready, one.is_unused),
+        )
 
-    def _hosts(self, peers: Iterable[PeerName]) -> list[dict[str, Any]]:
+    def _sorted(self, found: Iterable[tuple[PeerName, NetworkEndpoint]]) -> list[EndpointRecord]:
+        return sorted(
+            (self._endpoint(*each) for each in found),
+            key=lambda one: tuple(
+                map(natural, (one.network, one.label or one.container, one.host))
+            ),
+        )
+
+    def _hosts(self, peers: Iterable[PeerName]) -> list[HostRecord]:
         return [
-            {"Host": self._nick(one), "Peer": str(one), "Reachable": one in self._reachable}
+            HostRecord(self._nick(one), str(one), one in self._reachable)
             for one in sorted(peers, key=lambda one: (natural(self._nick(one)), one))
         ]
 
     def _nick(self, peer: PeerName) -> str:
         return self._nicks.get(peer) or str(peer)
-
-    def _by_container(self, found: tuple[PeerName, NetworkEndpoint]) -> tuple[str, str, str]:
-        network, container, host = self._order(found)
-        return container, host, network
-
-    def _order(self, found: tuple[PeerName, NetworkEndpoint]) -> tuple[str, str, str]:
-        peer, one = found
-        return one.network, one.label or one.container, self._nick(peer)
 
 
 def _kind(network: NamedNetwork) -> str:

@@ -20,6 +20,7 @@ from weftnet.base.stderr import LOG_TASK
 from weftnet.base.text import list_some
 from weftnet.contract.advice import check_host, if_gone, removal
 from weftnet.contract.ipc import ForwarderReport
+from weftnet.contract.members import by_name
 from weftnet.contract.status import LOSS_REMEDY
 from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
 from weftnet.ipam.mapping import with_addresses
@@ -178,7 +179,7 @@ def _ipam(view: IpamView, node: NodeView) -> Iterator[NodeWarning]:
 def _unreachable_owners(known: IpamStatus, node: NodeView) -> Iterator[NodeWarning]:
     members, port = node.members, node.port
     lost = [each for each in known.shares if not (each.reachable or each.peer in node.clients)]
-    listed = {} if members is None else members.by_name
+    listed = by_name(members.members if members else ())
     for share in lost[:_OWNERS_MAX]:
         # The ring is stored without nicknames. After a pod restarts, only the member list (on
         # Kubernetes, the Nodes) still has the nickname of an unreachable peer.

@@ -11,6 +11,7 @@ from typing import Final
 from weftnet.base.ip import Address
 from weftnet.base.names import PeerName
 from weftnet.contract.advice import check_host
+from weftnet.contract.members import by_name
 from weftnet.contract.overlays import VXLAN_PORT_STEP
 from weftnet.contract.status import LOSS_REMEDY
 from weftnet.control.membership.mesh_warnings import SAME_PASSWORD
@@ -24,7 +25,7 @@ SEE_LOG: Final = "see 'weft status' and the node's log"
 
 def gone(network: Network, label: str, addresses: Sequence[Address], name: str = "") -> Cause:
     """Explain a host that is not in the topology. ``name`` is its peer name, if that is known."""
-    member = network.view.members and network.view.members.by_name.get(name)
+    member = by_name(network.view.members.members if network.view.members else ()).get(name)
     if member and member.role.is_former:
         return Cause(Code.PEER_GONE, f"{label} is {member.role}", "see 'weft members'")
     if any(str(each) in network.other_passwords for each in addresses):

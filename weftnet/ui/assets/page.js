@@ -10,14 +10,23 @@ const BREAK = 40;
 const TYPING_MS = 120;
 /** In less room, the texts of the wide picture would be too small to read. */
 const WIDE_PX = 720;
+/** After this long without a response, the list of changes notes the gap. */
+const GAP_MS = 30000;
+const CHANGES_MAX = 50;
 
 const live = document.getElementById("live");
 const find = document.getElementById("find");
+const log = document.querySelector("#changes ol");
 let timer = 0;
 let request = null;
 let shown = "";
-let lost = "";
-let reveals = false; // the next response has a host that was chosen in a table
+let shownAt = Date.now();
+/** The name and the last logged state of each host, and of each container of this host. */
+const states = new Map(Object.entries(JSON.parse(log.dataset.states)));
+
+const clock = (ms) => new Date(ms).toLocaleTimeString([], { hourCycle: "h23" });
+const element = (tag, properties) => Object.assign(document.createElement(tag), properties);
+const asked = (name, address = location) => new URL(address, location).searchParams.get(name) ?? "";
 
 /** Return the token for denials. It comes in a link's fragment, and stays with this tab only. */
 function token() {
@@ -32,12 +41,13 @@ function token() {
 const isNarrow = () => document.getElementById("map").clientWidth < WIDE_PX;
 const isLaidOut = () => isNarrow() === document.getElementById("frame").matches(".narrow");
 
-/** Request the page at the current URL, and again after a while. */
-function poll() {
+/** Request the page at the current URL, call `then` once it is shown, and request it again later. */
+function poll(then) {
   clearTimeout(timer);
-  request?.abort();
+  const [former, began] = [request, performance.now()];
+  request = null;
+  former?.abort();
   if (document.hidden) return;
-  const began = performance.now();
   const mine = (request = new XMLHttpRequest());
   const address = new URL(location.href);
   if (isNarrow()) address.searchParams.set("narrow", "");
@@ -48,44 +58,73 @@ function poll() {
   mine.onloadend = () => {
     if (mine !== request) return;
     request = null;
-    const fresh = mine.status === 200 ? mine.responseXML : null;
-    if (fresh) show(fresh, mine.getResponseHeader("ETag"));
-    showLiveness(Boolean(fresh));
-    if (reveals) document.getElementById("chosen").scrollIntoView({ block: "nearest" });
-    reveals = false;
     const wait = BREAK * (performance.now() - began);
     timer = setTimeout(poll, Math.min(PERIOD_MAX_MS, Math.max(PERIOD_MS, wait)));
+    if (mine.status !== 200 || !mine.responseXML) return showSilence();
+    show(mine.responseXML, mine.getResponseHeader("ETag"));
+    then?.();
   };
   mine.send();
 }
 
-/** Say whether the page is live, or since when the node has not responded. */
-function showLiveness(responded) {
-  lost = responded ? "" : lost || new Date().toLocaleTimeString();
-  const text = responded ? "Live" : `No response from the node since ${lost}. Trying again.`;
-  if (live.textContent !== text) live.textContent = text;
-  document.body.classList.toggle("stale", !responded);
+/** Withdraw what the page says about the node's health, and say how old the rest is. */
+function showSilence() {
+  if (document.body.matches(".stale")) return;
+  shown = "";
+  document.body.classList.add("stale");
+  document.title = `${document.querySelector("h1").firstChild.data}: no response`;
+  live.textContent = `No response from the node since ${clock(shownAt)}. The page shows that moment.`;
+  document.querySelector(".facts").replaceChildren(element("li", { className: "bad", textContent: "no response" }));
+  document.querySelector("#attention > p")?.replaceChildren("Unknown, while the node does not respond.");
 }
 
 function show(fresh, tag) {
+  if (Date.now() - shownAt > GAP_MS || document.body.matches(".stale")) {
+    note(`No updates since ${clock(shownAt)}. What came and went meanwhile is not listed.`);
+  }
+  shownAt = Date.now();
   if (tag && tag === shown) return;
   shown = tag;
-  const focused = document.activeElement;
+  const [focused, chosen] = [document.activeElement, document.querySelector("#hosts > .chosen")];
   document.title = fresh.title;
+  if (live.textContent !== "Live") live.textContent = "Live";
+  noteChanges(JSON.parse(fresh.querySelector("#changes ol").dataset.states));
   patch(document.body, fresh.body);
-  if (focused !== document.activeElement && focused.isConnected) focused.focus();
+  if (focused.isConnected) focused.focus({ preventScroll: true });
+  else if (focused.matches(".close")) (chosen ?? find).focus();
+}
+
+/** Log how the states differ from the last ones. A new member is logged once frames can reach it. */
+function noteChanges(fresh) {
+  for (const [key, [name, state]] of states) {
+    if (key in fresh) continue;
+    note(`${name} ${state === "attached" ? "was detached" : "left"}`);
+    states.delete(key);
+  }
+  for (const [key, [name, state]] of Object.entries(fresh)) {
+    const [before, isDown] = [states.get(key)?.[1], /^(unreachable|pending|revoked|lapsed)$/.test(state)];
+    if (state === before || (!before && isDown)) continue;
+    if (!before) note(`${name} ${state === "attached" ? "was attached" : "joined"}`);
+    else note(`${name} is ${before === "unreachable" && !isDown ? "back" : state}`);
+    states.set(key, [name, state]);
+  }
+}
+
+function note(text) {
+  log.prepend(element("li", { textContent: ` ${text}` }));
+  log.firstChild.prepend(element("time", { textContent: clock(Date.now()) }));
+  log.children[CHANGES_MAX]?.remove();
 }
 
 /** Make an element equal to a fresh one. */
 function patch(old, fresh) {
-  if (old === live || old.isEqualNode(fresh)) return;
+  if (old === live || old === log || old.isEqualNode(fresh)) return;
   for (const { name } of [...old.attributes]) {
-    if (!fresh.hasAttribute(name) && old !== document.body) old.removeAttribute(name);
+    if (!fresh.hasAttribute(name)) old.removeAttribute(name);
   }
   for (const { name, value } of fresh.attributes) {
     if (old.getAttribute(name) !== value) old.setAttribute(name, value);
   }
-  if (old === find && old !== document.activeElement) old.value = fresh.value;
   patchChildren(old, fresh);
 }
 
@@ -112,10 +151,13 @@ function patchChildren(old, fresh) {
   }
 }
 
-/** Go to another view of the page without loading it again. */
-function visit(address, { replace = false } = {}) {
-  history[replace ? "replaceState" : "pushState"](null, "", address);
-  poll();
+/** Go to another view without loading the page again, and scroll to what that view adds. */
+function visit(address) {
+  const isSearch = asked("find", address) && asked("find", address) !== asked("find");
+  const added = isSearch ? "hits" : asked("host", address) && "chosen";
+  history.pushState(null, "", address);
+  find.value = asked("find");
+  poll(() => document.getElementById(added)?.scrollIntoView({ block: "nearest" }));
 }
 
 document.addEventListener("click", (event) => {
@@ -123,26 +165,28 @@ document.addEventListener("click", (event) => {
   const plain = !(event.button || event.ctrlKey || event.metaKey || event.shiftKey || event.altKey);
   if (plain && /^\/ui(\?|$)/.test(address)) {
     event.preventDefault();
-    reveals = event.target.closest("#list th, #endpoints td, #names td") !== null;
     visit(address);
   }
 });
 
 let typing = 0;
+function search(then) {
+  clearTimeout(typing);
+  const address = new URL(location.href);
+  if (find.value) address.searchParams.set("find", find.value);
+  else address.searchParams.delete("find");
+  history.replaceState(null, "", address);
+  poll(then);
+}
+
 find.addEventListener("input", () => {
   clearTimeout(typing);
-  typing = setTimeout(() => {
-    const address = new URL(location.href);
-    if (find.value) address.searchParams.set("find", find.value);
-    else address.searchParams.delete("find");
-    visit(address, { replace: true });
-  }, TYPING_MS);
+  typing = setTimeout(search, TYPING_MS);
 });
 
 find.form.addEventListener("submit", (event) => {
   event.preventDefault();
-  const host = document.querySelector("#list tbody a");
-  if (host) visit(host.getAttribute("href"));
+  search(() => document.querySelector("#hits a")?.click());
 });
 
 document.addEventListener("keydown", (event) => {
@@ -151,7 +195,7 @@ document.addEventListener("keydown", (event) => {
     event.preventDefault();
     find.focus();
   } else if (event.key === "Escape" && location.search) {
-    find.value = "";
+    event.preventDefault(); // the browser would empty the box, and with it this entry of the history
     visit("/ui");
   } else if (event.target.closest?.("#hosts")) {
     move(event);
@@ -170,10 +214,13 @@ function move(event) {
   event.preventDefault();
 }
 
-addEventListener("popstate", poll);
+addEventListener("popstate", () => {
+  find.value = asked("find");
+  poll();
+});
 addEventListener("resize", () => {
   if (!isLaidOut() && !request) poll();
 });
-document.addEventListener("visibilitychange", poll);
-showLiveness(true);
+document.addEventListener("visibilitychange", () => poll());
+live.textContent = "Live";
 timer = setTimeout(poll, token() || !isLaidOut() ? 0 : FIRST_MS);
