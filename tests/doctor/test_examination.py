@@ -12,7 +12,6 @@ from ipaddress import IPv4Interface, IPv4Network
 from pathlib import Path
 
 import anyio
-import msgspec
 import pytest
 
 from tests.control.processes import ROOT, weft
@@ -34,8 +33,10 @@ from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import Exposed, HostRules
 from weftnet.host.joined_bridges import join_bridges
+from weftnet.host.overlap import parse_allowed
 from weftnet.kube_pod.prepare import DROP_INS
 
+RANGE = IPv4Network("10.32.0.0/12")
 WELL = (
     "ip link add weave type bridge mcast_snooping 0 nf_call_iptables 1; ip link set weave up;"
     "ip tuntap add vethwe-bridge mode tap;"
@@ -62,7 +63,7 @@ def install(rules: HostRules = FULL) -> None:
 
 def examined(*allowed: str, **changes) -> list[Check]:
     """Return the checks that do not pass."""
-    options = msgspec.structs.replace(DoctorOptions.of("weave", None, allowed), **changes)
+    options = DoctorOptions("weave", RANGE, parse_allowed(allowed), **changes)
     checks = [each for each in doctor.examine(options) if each.state != OK]
     assert all(check.remedy for check in checks)
     return checks
@@ -104,7 +105,7 @@ def test_the_rules_are_tried_before_the_first_launch() -> None:
         ("limit", "ok", "CONFIG_NFT_LIMIT, so network policy does not log"),
     ):
         with lacking(part):
-            checks = doctor.examine(DoctorOptions.of("weave", None, ()))
+            checks = doctor.examine(DoctorOptions("weave", RANGE))
         (check,) = (each for each in checks if each.name == "nftables")
         assert (check.state, named in check.detail) == (state, True), check
     assert ruleset() == ""
@@ -280,12 +281,12 @@ def test_what_is_broken_is_found(damage: str, name: str, state: str) -> None:
 @in_new_netns
 def test_a_running_node_has_the_word_on_what_it_checks_itself() -> None:
     sh(f"{WELL}; {ROUTE}; echo 0 > /proc/sys/net/ipv4/ip_forward")
-    assert found(has_served=True) == {"ip_forward": "fail", "overlap": "fail"}
-    assert "--ipalloc-range" not in str(examined(has_served=True))
+    assert found(is_range_in_use=True) == {"ip_forward": "fail", "overlap": "fail"}
+    assert "--ipalloc-range" not in str(examined(is_range_in_use=True))
     assert faults() == []
     off = NodeWarning(WarningCode.FORWARDING_DISABLED, "it is off", "turn it on")
     report = {"WarningDetails": [off.record()]}
-    options = DoctorOptions("weave", IPv4Network("10.32.0.0/12"), node=report)
+    options = DoctorOptions("weave", RANGE, node=report)
     checks = [each for each in doctor.examine(options) if each.name == "ip_forward"]
     assert checks == [Check("ip_forward", "fail", off.text, off.remedy, off.code)]
 
@@ -374,7 +375,7 @@ def test_a_gateway_of_the_nodes_own_is_no_overlap() -> None:
 
 def test_options() -> None:
     with pytest.raises(ConfigError, match="--allow-overlap"):
-        DoctorOptions.of("weave", None, ["x"])
+        parse_allowed(["x"])
 
 
 # ---- clean-up ----
@@ -460,7 +461,7 @@ def test_the_remedies_for_network_managers_need_no_file_of_ours(tmp_path: Path) 
 def faults(*warnings):
     """Return the checks that do not pass while the running node has these warnings."""
     report = {"WarningDetails": [each.record() for each in warnings]}
-    return examined(node=report, has_served=True)
+    return examined(node=report, is_range_in_use=True)
 
 
 def test_every_fault_of_the_node_is_shown():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from functools import partial
+from ipaddress import IPv4Network
 
 import anyio
 import pytest
@@ -80,7 +81,7 @@ def test_sets() -> None:
         "ipset weaver-no-masq-local",
         "ipset weave-k?Z;25^M}|1s7P3|H9i;*;MhG",
     ]
-    checks = doctor.examine(DoctorOptions.of("weave", None, ()))
+    checks = doctor.examine(DoctorOptions("weave", IPv4Network("10.32.0.0/12")))
     (check,) = (check for check in checks if check.name == "Weave Net")
     assert check.state == WARN
     reset.clean("another")

@@ -379,10 +379,10 @@ def own_bridge(given: str | None, http_addr: str, db_prefix: str = DEFAULT_PREFI
     return given or running_bridge(http_addr) or last_bridge(db_prefix) or DEFAULT_BRIDGE
 
 
-def running_bridge(http_addr: str, timeout_s: float = TIMEOUT_S) -> str:
+def running_bridge(http_addr: str) -> str:
     """Return the bridge that the node at this address reports; "" if it reports none."""
     try:
-        found = get(http_addr, "/status", JSON, timeout_s=timeout_s).json()
+        found = get(http_addr, "/status", JSON).json()
         return str(found["Router"]["Bridge"] or "")
     except WeftError, ValueError, KeyError, TypeError:
         return ""

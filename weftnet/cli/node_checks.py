@@ -61,7 +61,6 @@ class NodeUnderTest:
         paths = (each.path for each in parse_http_addrs(http_addr) if isinstance(each, UnixAddr))
         self._socket: Path | None = next(paths, None)
         self._report = threads.submit(_request_report, http_addr)
-        self._bridge = threads.submit(client.running_bridge, http_addr, TIMEOUT_S)
         self._proofs = threads.submit(_request_proofs, http_addr)
         self._process: running.Node | None = None
         with suppress(ConfigError):  # only root may read the lock
@@ -77,11 +76,6 @@ class NodeUnderTest:
     def is_down(self) -> bool:
         """True if no process of the node runs, so that its state file can be opened."""
         return self._process is None and self.report is None
-
-    @property
-    def bridge(self) -> str:
-        """The bridge that the node reports; "" if it reports none."""
-        return self._bridge.result()
 
     @property
     def options(self) -> LaunchOptions | None:

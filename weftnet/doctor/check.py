@@ -87,14 +87,6 @@ class Check(msgspec.Struct, frozen=True):
         return {**self.record(), "Opening": msgspec.to_builtins(self.opening)}
 
 
-def either(good: bool, name: str, yes: str, no: str, otherwise: str, remedy: str) -> Check:
-    """Return a passed check with the detail ``yes`` if ``good`` is true.
-
-    If ``good`` is false, the check has the state ``otherwise``, the detail ``no`` and the remedy.
-    """
-    return Check(name, OK, yes) if good else Check(name, otherwise, no, remedy)
-
-
 def drifted(name: str, state: str, detail: str, remedy: str, *, has_node: bool) -> Check:
     """Return the check of a wrong setting that a node maintains. Without a node it is no fault."""
     if has_node:

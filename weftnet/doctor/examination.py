@@ -14,7 +14,7 @@ docs/internals/testing.md#weave-nets-smoke-tests, docs/protocol/packet-filter.md
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from ipaddress import IPv4Network
 from pathlib import Path
 from typing import Any, Final
@@ -23,12 +23,12 @@ import anyio
 import msgspec
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
-from weftnet.base.errors import ConfigError, PlatformError
+from weftnet.base.errors import PlatformError
 from weftnet.base.ip import Family, Network
 from weftnet.base.threads import run_in_thread
 from weftnet.base.user_namespace import in_user_namespace
 from weftnet.contract.warnings import NodeWarning, WarningCode, from_report
-from weftnet.doctor.check import CONTAINERS, FAIL, OK, WARN, Check, drifted, either
+from weftnet.doctor.check import CONTAINERS, FAIL, OK, WARN, Check, drifted
 from weftnet.doctor.kubernetes import examine_cluster
 from weftnet.doctor.lans import examine_lans
 from weftnet.doctor.managers import examine_managers
@@ -59,7 +59,6 @@ from weftnet.linux.packet_filter.iptables import legacy_in_use
 from weftnet.linux.packet_filter.nft_parts import Part
 from weftnet.linux.settings.forwarding import uplinks
 from weftnet.migration import leftovers
-from weftnet.options.common import DEFAULT_RANGE, PROC
 from weftnet.options.node import LaunchOptions
 
 _REACHABLE_MS: Final = "5000"
@@ -78,8 +77,7 @@ class DoctorOptions(msgspec.Struct, frozen=True):
         api: the addresses of the node's HTTP API.
         plan: the IPv6 prefix, and the address families for which the host is checked.
         launch: the node's options.
-        has_served: whether a node has run on this host.
-        has_own_range: whether ``range_`` is the range that this node uses.
+        is_range_in_use: whether a node has served with ``range_`` on this host.
     """
 
     bridge: str
@@ -91,24 +89,7 @@ class DoctorOptions(msgspec.Struct, frozen=True):
     api: tuple[str, ...] = ()
     plan: AddressPlan = IPV4_ONLY
     launch: LaunchOptions = msgspec.field(default_factory=LaunchOptions)
-    has_served: bool = False
-    has_own_range: bool = True
-
-    @classmethod
-    def of(
-        cls, bridge: str, range_: str | None, allowed: Iterable[str], host_root: str = ""
-    ) -> DoctorOptions:
-        """Read the options of the command line.
-
-        Raises:
-            ConfigError: a range is not a valid network, or the host's root is not a directory.
-        """
-        return cls(
-            bridge,
-            _network("--ipalloc-range", range_ or DEFAULT_RANGE),
-            overlap.parse_allowed(allowed),
-            HostFiles.of(host_root, PROC),
-        )
+    is_range_in_use: bool = False
 
 
 def examine(options: DoctorOptions) -> list[Check]:
@@ -147,17 +128,16 @@ async def _examine(options: DoctorOptions) -> list[Check]:
 def _warnings(options: DoctorOptions) -> Iterator[NodeWarning]:
     """Yield the warnings of the running node, or else those that a node would have."""
     ranges = options.plan.ranges(options.range_)
-    is_new_range = not (options.has_served and options.has_own_range)
     if options.node is not None:
         yield from from_report(options.node)
     else:
         yield from warnings_of(options.bridge, options.plan.families)
         if not (bridge_netfilter.is_loaded() or bridge_netfilter.is_loadable()):
             yield bridge_netfilter.missing("modprobe does not find it")
-        if not is_new_range:
+        if options.is_range_in_use:
             yield from range_warnings(ranges, options.bridge, options.allowed, {})
     # Only the launch's check suggests other ranges, with which a node would lose its addresses.
-    for range_ in ranges if is_new_range else ():
+    for range_ in () if options.is_range_in_use else ranges:
         try:
             overlap.check_range(range_, overlap.third_party_routes(options.bridge), options.allowed)
         except overlap.OverlapError as err:
@@ -316,7 +296,7 @@ async def _forward_policy(options: DoctorOptions) -> list[Check]:
     The check covers the node's bridge and every bridge to which the node gave a gateway address.
     """
     name = "forward policy"
-    with_gateway = await run_in_thread(_bridges_with_gateway)
+    with_gateway = [bridge for bridge, _ in await run_in_thread(list_gateways)]
     with_ipv6 = Family.IPV6 in options.plan.families
     backend = third_party.Backend.of(os.environ)
     found: dict[third_party.Blocker, None] = {}
@@ -359,29 +339,15 @@ async def _overlay(options: DoctorOptions, bridge: str) -> Overlay:
     return Overlay(bridge, tuple(networks), Family.IPV6 in options.plan.families, uplinks())
 
 
-def _bridges_with_gateway() -> list[str]:
-    return [bridge for bridge, _ in list_gateways()]
-
-
 async def _iptables(options: DoctorOptions) -> list[Check]:
     chains = {(each["chain"]["family"], each["chain"]["table"]) for each in await nft.list_chains()}
-    families = options.plan.families
-    mixed = [
-        family
-        for family in families
-        if legacy_in_use(family.nft) and (family.nft, "filter") in chains
-    ]
-    tool = bridges.FILTERS[next(iter(mixed), Family.IPV4)]
-    return [
-        either(
-            not mixed,
-            "iptables",
-            "only one kind of it is in use",
-            f"{tool}-legacy and {tool}-nft both hold rules: a packet has to pass both",
-            WARN,
-            "let all software use one of them, then delete the rules of the other",
-        )
-    ]
+    for family in options.plan.families:
+        if legacy_in_use(family.nft) and (family.nft, "filter") in chains:
+            tool = bridges.FILTERS[family]
+            detail = f"{tool}-legacy and {tool}-nft both hold rules: a packet has to pass both"
+            remedy = "let all software use one of them, then delete the rules of the other"
+            return [Check("iptables", WARN, detail, remedy)]
+    return [Check("iptables", OK, "only one kind of it is in use")]
 
 
 async def _weave_net(_: DoctorOptions) -> list[Check]:
@@ -390,10 +356,3 @@ async def _weave_net(_: DoctorOptions) -> list[Check]:
         return [Check("Weave Net", OK, "nothing of it is left here")]
     remedy = "if it does not run here any more: weft launch --adopt, once, removes it"
     return [Check("Weave Net", WARN, f"left here: {', '.join(found)}", remedy)]
-
-
-def _network(option: str, text: str) -> IPv4Network:
-    try:
-        return IPv4Network(text)
-    except ValueError as err:
-        raise ConfigError(f"{option}: {err}; write a network such as {DEFAULT_RANGE}") from err

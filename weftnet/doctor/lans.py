@@ -12,7 +12,7 @@ from typing import Final
 
 from weftnet.base.ip import Family
 from weftnet.base.threads import run_in_thread
-from weftnet.doctor.check import FAIL, OK, WARN, Check, drifted, either
+from weftnet.doctor.check import FAIL, OK, WARN, Check, drifted
 from weftnet.host.firewall import advertisements, direct_access, ruleset
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.joined_bridges import OUR_END, THEIR_END
@@ -59,25 +59,20 @@ def _joined(port: BridgePort, *, has_node: bool) -> Check:
             return Check(_JOINED, FAIL, detail, remedy)
         is_tagged = port.vlans is not None and 0 not in port.vlans
         only = ", for frames with a VLAN tag only" if is_tagged else ""
-        return either(
-            port.forwards,
+        if port.forwards:
+            return Check(_JOINED, OK, f"bridge {port.other} is joined by {port.name}{only}")
+        return Check(
             _JOINED,
-            f"bridge {port.other} is joined by {port.name}{only}",
+            WARN,
             f"bridge {port.other} is not joined: {port.name} forwards nothing until it is certain"
             " that this makes no loop",
-            WARN,
-            "wait some seconds while the node runs; if there is a loop, weft status then names the"
-            " other host",
+            "wait some seconds while the node runs; a loop then appears in weft status",
         )
-    return either(
-        has_node,
-        _JOINED,
-        f"{port.name} is a port of the network's bridge, and no loop is seen",
-        f"{port.name} is a port of the network's bridge; only a running node sees whether another"
-        " host joins the same LAN, which makes a loop",
-        WARN,
-        "run weft launch, then weft doctor again",
-    )
+    detail = f"{port.name} is a port of the network's bridge"
+    if has_node:
+        return Check(_JOINED, OK, f"{detail}, and no loop is seen")
+    detail += "; only a running node sees whether another host joins the same LAN, and makes a loop"
+    return Check(_JOINED, WARN, detail, "run weft launch, then weft doctor again")
 
 
 async def _advertisements(bridge: str, ports: BridgePorts, *, has_node: bool) -> list[Check]:

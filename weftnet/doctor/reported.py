@@ -14,7 +14,7 @@ from weftnet.contract import flow_cache
 from weftnet.contract.docker import DriverView
 from weftnet.contract.offloads import refusals
 from weftnet.contract.warnings import NodeWarning, Severity, WarningCode
-from weftnet.doctor.check import OK, WARN, Check, either
+from weftnet.doctor.check import OK, WARN, Check
 from weftnet.host.needed_settings import kernel_tables
 
 #: The check under whose name a warning appears. Other warnings appear under the name ``node``.
@@ -72,13 +72,13 @@ def _docker_driver(node: dict[str, Any]) -> list[Check]:
         driver = msgspec.convert(node.get("DockerDriver"), DriverView)
     except msgspec.ValidationError:  # the node has no driver
         return []
+    if driver.connected:
+        return [Check("Docker driver", OK, driver.summary)]
     # The systemd unit creates Docker's plugin directory on every host. The driver therefore waits
     # for Docker even where Docker is not installed, which is no fault. Nor does a client need it.
     is_needed = not node.get("Client") and (driver.networks or shutil.which("dockerd"))
-    if not (driver.connected or is_needed):
-        return []
     remedy = "start Docker; if it runs, let it listen on /var/run/docker.sock"
-    return [either(driver.connected, "Docker driver", driver.summary, driver.summary, WARN, remedy)]
+    return [Check("Docker driver", WARN, driver.summary, remedy)] if is_needed else []
 
 
 def _drops(node: dict[str, Any]) -> Iterator[Check]:

@@ -96,25 +96,26 @@ def sysctl(name: str, settings: Path = NET) -> str | None:
     return read(forwarding.path_of(name, settings))
 
 
-def closed_forwarding(
-    bridge: str, families: Collection[Family], settings: Path = NET, proc: Path = forwarding.PROC
-) -> Iterator[tuple[str, str, str]]:
-    """Yield each sysctl that keeps the host from forwarding, with its effect and a remedy.
+def _forwarding(bridge: str, family: Family, settings: Path, proc: Path) -> Iterator[NodeWarning]:
+    """Warn of each sysctl that keeps the host from forwarding.
 
     IPv4 forwarding can also be switched off for a single interface, so the bridge and the
     interfaces of the default routes are checked too.
     """
-    for family in families:
-        if changes := forwarding.forwarding_changes(family, bridge, settings, proc):
-            what = "nothing" if family is Family.IPV4 else "no IPv6"
-            effect = f"the host forwards {what} to and from the overlay"
-            yield forwarding.FORWARDING[family], effect, forwarding.sysctl_command(changes)
-        elif family is Family.IPV4:
-            for interface in dict.fromkeys((bridge, *forwarding.ipv4_uplinks(proc))):
-                setting = setting_name(family, interface, "forwarding")
-                if sysctl(setting, settings) == "0":
-                    effect = f"the host does not forward what arrives by {interface}"
-                    yield setting, effect, forwarding.sysctl_command({setting: "1"})
+
+    def warning(setting: str, effect: str, changes: dict[str, str]) -> NodeWarning:
+        text = f"{setting} is 0: the host {effect}"
+        remedy = f"run '{forwarding.sysctl_command(changes)}'"
+        return NodeWarning(WarningCode.FORWARDING_DISABLED, text, remedy, setting)
+
+    if changes := forwarding.forwarding_changes(family, bridge, settings, proc):
+        what = "nothing" if family is Family.IPV4 else "no IPv6"
+        effect = f"forwards {what} to and from the overlay"
+        yield warning(forwarding.FORWARDING[family], effect, changes)
+    elif family is Family.IPV4:
+        for name in dict.fromkeys((bridge, *forwarding.ipv4_uplinks(proc))):
+            if sysctl(setting := setting_name(family, name, "forwarding"), settings) == "0":
+                yield warning(setting, f"does not forward what arrives by {name}", {setting: "1"})
 
 
 def warnings_of(
@@ -130,13 +131,8 @@ def warnings_of(
     Forwarding is checked only if ``routes`` is true, which means that the host routes for its
     containers. Bridging works without forwarding.
     """
-    closed = closed_forwarding(bridge, families if routes else (), settings, proc)
-    found = [
-        NodeWarning(
-            WarningCode.FORWARDING_DISABLED, f"{setting} is 0: {effect}", f"run '{remedy}'", setting
-        )
-        for setting, effect, remedy in closed
-    ]
+    routed = families if routes else ()
+    found = [each for family in routed for each in _forwarding(bridge, family, settings, proc)]
     if Family.IPV6 in families and (problem := ipv6_problem(bridge, settings)):
         found.append(NodeWarning(WarningCode.IPV6_DISABLED, problem.detail, problem.remedy))
     return found + [

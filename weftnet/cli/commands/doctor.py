@@ -7,18 +7,18 @@ from __future__ import annotations
 
 import json
 import sys
+from ipaddress import IPv4Network
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 
+from weftnet.base.errors import OptionError
 from weftnet.cli import options as opt
 from weftnet.cli.terminal import highlight
-from weftnet.options.common import DEFAULT_HTTP_ADDR, DEFAULT_RANGE
+from weftnet.options.common import DEFAULT_HTTP_ADDR, DEFAULT_RANGE, PROC
 
 if TYPE_CHECKING:
-    from weftnet.cli.node_checks import NodeUnderTest
     from weftnet.doctor.check import Check
-    from weftnet.doctor.examination import DoctorOptions
 
 EXIT_FAILED: Final = 1
 
@@ -85,73 +85,46 @@ def doctor(
     """Check this host for problems."""
     from concurrent.futures import ThreadPoolExecutor
 
+    from weftnet.api.http_addr import parse_http_addrs
+    from weftnet.base.address_plan import parse_plan
+    from weftnet.cli.commands.ranges import LastRun, last_run
     from weftnet.cli.node_checks import NodeUnderTest
-    from weftnet.doctor.examination import examine
+    from weftnet.doctor.examination import DoctorOptions, examine
+    from weftnet.host.files import HostFiles
+    from weftnet.host.overlap import parse_allowed
+    from weftnet.options.node import LaunchOptions
 
     with ThreadPoolExecutor() as threads:
         node = NodeUnderTest(http_addr, threads)
-        options = _settings(
-            node,
-            http_addr,
-            bridge=bridge,
-            range_=ipalloc_range,
-            prefix=ipalloc_range6,
-            families=ip_families,
-            allowed=allow_overlap or [],
-            host_root=host_root,
-        )
-    _print(examine(options), as_json=as_json)
-
-
-def _settings(
-    node: NodeUnderTest,
-    http_addr: str,
-    *,
-    bridge: str | None,
-    range_: str | None,
-    prefix: str,
-    families: str,
-    allowed: list[str],
-    host_root: str,
-) -> DoctorOptions:
-    """Return the doctor's options, with those filled in that the command line omits.
-
-    A missing value is taken from the node's report, or else from the node's launch options.
-
-    Raises:
-        ConfigError: one of the command's options is invalid.
-    """
-    from msgspec.structs import replace
-
-    from weftnet.api.http_addr import parse_http_addrs
-    from weftnet.base.address_plan import parse_plan
-    from weftnet.cli.commands.ranges import last_run
-    from weftnet.doctor.examination import DoctorOptions
-    from weftnet.options.node import LaunchOptions
-
+    # A missing option comes from the node's report, its launch options, or its state file.
     report, own = node.report, node.options or LaunchOptions()
-    ipam = (report or {}).get("IPAM") or {}
-    last = last_run(own.db_prefix) if node.is_down else None
+    ipam, router = ((report or {}).get(key) or {} for key in ("IPAM", "Router"))
+    last = last_run(own.db_prefix) if node.is_down else LastRun()
     is_named = own.bridge != LaunchOptions().bridge
-    options = DoctorOptions.of(
-        bridge or node.bridge or (not is_named and last and last.bridge) or own.bridge,
-        range_ or ipam.get("Range") or own.ipalloc_range or (last and last.range),
-        (*allowed, *(own.allow_overlap or ())),
-        host_root,
-    )
-    return replace(
-        options,
+    bridge = bridge or router.get("Bridge") or (not is_named and last.bridge) or own.bridge
+    try:
+        range_ = IPv4Network(
+            ipalloc_range or ipam.get("Range") or own.ipalloc_range or last.range or DEFAULT_RANGE
+        )
+    except ValueError as err:
+        reason = f"{err}; write a network such as {DEFAULT_RANGE}"
+        raise OptionError("--ipalloc-range", reason) from err
+    options = DoctorOptions(
+        bridge,
+        range_,
+        parse_allowed((*(allow_overlap or ()), *(own.allow_overlap or ()))),
+        HostFiles.of(host_root, PROC),
         node=report,
-        proofs=(*node.checks(options.bridge), *node.option_checks),
-        launch=own,
-        has_served=report is not None or (last is not None and last.has_served),
-        has_own_range=range_ is None,
+        proofs=(*node.checks(bridge), *node.option_checks),
         api=tuple(map(str, parse_http_addrs(http_addr))),
         plan=parse_plan(
-            prefix or ipam.get("Prefix6") or own.ipalloc_range6,
-            families or ipam.get("IPFamilies") or own.ip_families,
+            ipalloc_range6 or ipam.get("Prefix6") or own.ipalloc_range6,
+            ip_families or ipam.get("IPFamilies") or own.ip_families,
         ),
+        launch=own,
+        is_range_in_use=ipalloc_range is None and (bool(ipam) or last.has_served),
     )
+    _print(examine(options), as_json=as_json)
 
 
 def _print(checks: list[Check], *, as_json: bool) -> None:
