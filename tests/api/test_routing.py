@@ -33,6 +33,7 @@ PAGES = ("/ip/c1", "/attach/c1", "/expose")
         (ConfigError("no\nsuch"), (400, 400, 400)),
         (StateWriteError("disk full"), (503, 503, 503)),
         (NetlinkError("enter", "/x", "no thread", errno.EAGAIN), (503, 503, 503)),
+        (NetlinkError("configure", "veth0", "bridge is full", errno.EXFULL), (503, 503, 503)),
         (AllocationError("no"), (400, 400, 503)),
         (NotHeldError("no"), (400, 400, 503)),
         (RequestCancelledError("no"), (400, 400, 503)),

@@ -18,7 +18,7 @@ cancelled when its client disconnects.
     400  the request is invalid
     409  the interface name is already in use
     500  the kernel refused an operation
-    503  no address is available, or a disk write failed; the client should try again
+    503  no address or bridge port is free, or a disk write failed; the client should try again
 """
 
 from __future__ import annotations

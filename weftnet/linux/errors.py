@@ -13,11 +13,11 @@ from weftnet.base.errors import ConfigError, PlatformError
 
 #: The message for EAGAIN from clone(2). The standard text of EAGAIN does not name the cause.
 NO_TASK: Final = "the host can start no further process or thread; see pids.max and TasksMax="
-_SHORTAGES: Final = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE)
+_SHORTAGES: Final = (errno.EAGAIN, errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.EXFULL)
 
 
 def lacks_resources(error: BaseException) -> bool:
-    """Return whether the host was short of tasks, memory or files, so that a retry may succeed."""
+    """Return whether the host lacked tasks, memory, files or bridge ports, so a retry may work."""
     return isinstance(error, PlatformError) and error.errno in _SHORTAGES
 
 
