@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import threading
 from pathlib import Path
 
 import anyio
 
 from tests.containers.attached_node import RealAttachments, on_a_host, running
-from tests.containers.wires import interface, make_bridge, new_netns
+from tests.containers.wires import interface, make_bridge, new_netns, run_in
 from weftnet.cni.records import IpamRecord
 from weftnet.containers.attaching import AttachRequest
 from weftnet.containers.audit import Audit, audit
@@ -80,6 +81,16 @@ async def test_a_detach_in_progress_is_no_leak(tmp_path):
             assert (found.leaks, found.notes) == ([], [kept])
             found = await audit(node.attachments, "weave", overdue={("c1", "ethwe")})
             assert found.leaks == ["record of c1 ethwe has no interface"]
+
+
+@on_a_host
+async def test_an_interface_that_has_left_an_ended_container_is_no_problem(tmp_path):
+    """The kernel deletes a host end only some time after the other end has become invisible."""
+    async with running(tmp_path) as node:
+        with new_netns() as one:
+            await node.attach("c1", one, "10.32.5.3/24")
+            run_in(one, "ip", "link", "set", "ethwe", "netns", str(threading.get_native_id()))
+        await node.clean()
 
 
 @on_a_host

@@ -11,6 +11,7 @@ from __future__ import annotations
 import socket
 from contextlib import asynccontextmanager
 
+from tests.faults import doctor
 from tests.faults.scene import PORT, FaultableLabHost, Scene, Staged
 from tests.waiting import until
 
@@ -98,6 +99,13 @@ async def flushed_ruleset(scene: Scene) -> Staged:
     yield
 
 
+async def notrack(scene: Scene) -> Staged:
+    """Exempt all arriving packets from conntrack, as some guides to tuning advise."""
+    await scene.faulty.sh("iptables -t raw -A PREROUTING -j NOTRACK")
+    yield
+    await scene.faulty.sh("iptables -t raw -D PREROUTING -j NOTRACK")
+
+
 # --- the host's routes ---------------------------------------------------------------------------
 
 
@@ -150,6 +158,16 @@ async def blocked_udp(scene: Scene) -> Staged:
         await scene.lab.switch.run("nft", f"table bridge cloud {{ {chain}; }}")
     yield
     await scene.lab.switch.run("nft", "delete table bridge cloud")
+
+
+async def lossy_link(scene: Scene) -> Staged:
+    """Drop 40 % of the datagrams in one direction. The doctor's first run must blame the link."""
+    rule = f"ip saddr {scene.faulty.host.address} ip protocol udp numgen random mod 10 < 4 drop"
+    chain = f"chain c {{ type filter hook forward priority 0; {rule}; }}"
+    await scene.lab.switch.run("nft", f"table bridge line {{ {chain}; }}")
+    assert [each["Code"] for each in await doctor.examine(scene.faulty)] == ["link-lossy"]
+    yield
+    await scene.lab.switch.run("nft", "delete table bridge line")
 
 
 async def mtu_black_hole(scene: Scene) -> Staged:

@@ -11,7 +11,7 @@ from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from typing import Literal
 
-from tests.faults import host, network, processes
+from tests.faults import containers, host, network, processes
 from tests.faults.doctor import Finding
 from tests.faults.scene import Scene, Staged
 from tests.faults.services import Service
@@ -260,6 +260,14 @@ _NETWORK = {
         ),
     ),
     "`nft flush ruleset`": (Fault("flushed-ruleset", network.flushed_ruleset, HARMLESS),),
+    "a rule `NOTRACK` for all packets": (
+        Fault(
+            "notrack",
+            network.notrack,
+            Finding("fail", "outbound NAT", "from c2 .* bypass conntrack", advice="notrack"),
+            stops=(OUTBOUND,),
+        ),
+    ),
     "a VPN's default route": (
         Fault("vpn-default-route", partial(network.vpn_routes, "0.0.0.0/1 128.0.0.0/1"), HARMLESS),
     ),
@@ -314,6 +322,15 @@ _NETWORK = {
             Finding("fail", "udp-blocked", "h1.* frames go over TCP", advice="UDP port.* 7783"),
         ),
     ),
+    "a link loses many packets": (
+        Fault(
+            "lossy-link",
+            network.lossy_link,
+            Finding("warn", "link-lossy", "h1", advice="faulty line"),
+            slows=(REMOTE,),
+            restart=None,
+        ),
+    ),
     "an MTU black hole, until the node has found it": (
         Fault(
             "mtu-black-hole",
@@ -328,4 +345,36 @@ _NETWORK = {
     ),
 }
 
-FAULTS: dict[str, tuple[Fault, ...]] = _HOST | _PROCESSES | _NETWORK
+_CONTAINERS = {
+    "a filter cuts off one container of another host": (
+        Fault(
+            "one-of-two-cut-off",
+            containers.one_of_two_cut_off,
+            Finding("warn", "containers", "not even ARP .*from c2 to c1 ", advice="doctor' on h1"),
+            stops=(REMOTE,),
+            restart=None,
+        ),
+    ),
+    "a container has a wrong permanent neighbour entry": (
+        Fault(
+            "wrong-neighbour-entry",
+            containers.wrong_neighbour_entry,
+            Finding("warn", "containers", "are lost from c2 to c1 [^,]*$", advice="ip neigh"),
+            stops=(REMOTE,),
+            restart=None,
+        ),
+    ),
+    "a container takes the address of another": (
+        Fault(
+            "stolen-address",
+            containers.stolen_address,
+            Finding("warn", "audit", "thief.* address .* was not given", advice="restart that"),
+            restart=None,
+        ),
+    ),
+    "a container changes its MTU or addresses, sets its interface down, or has a firewall": (
+        Fault("unusual-settings", containers.unusual_settings, HARMLESS, restart=None),
+    ),
+}
+
+FAULTS: dict[str, tuple[Fault, ...]] = _HOST | _PROCESSES | _NETWORK | _CONTAINERS

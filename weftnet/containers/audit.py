@@ -18,7 +18,13 @@ import anyio.lowlevel
 import msgspec
 
 from weftnet.containers.attachments import Attachments
-from weftnet.containers.inventory import HostEnd, addresses_on, container_end, host_ends
+from weftnet.containers.inventory import (
+    ContainerEnd,
+    HostEnd,
+    addresses_on,
+    container_end,
+    host_ends,
+)
 from weftnet.containers.records import Attachment, Key, has_namespace, is_of_docker_driver
 from weftnet.containers.registry import AttachmentRegistry
 from weftnet.containers.verify import host_problems
@@ -36,7 +42,7 @@ class Audit(msgspec.Struct):
     """The result of an audit, as sentences for people.
 
     - ``leaks``: leftovers of errors.
-    - ``problems``: faults of existing attachments.
+    - ``problems``: faults of existing attachments, and what containers have changed on them.
     - ``unattached``: unused addresses under an ident that a user chose. They may be intended.
     - ``notes``: other findings that may be intended. Most are about interfaces that lack the link
       alias in which the node writes the container's ID.
@@ -156,18 +162,26 @@ def _compare_with_kernel(
             result.notes.append(f"{_name(record)} is disconnected: its address is a duplicate")
             continue
         found = host_problems(host, record.desired(), host_name=record.host_ifname)
-        seen = container_end(host, end.link)
-        if seen is None:
-            # Docker keeps the interface on the host before a container starts and after it ends.
-            found += [] if is_of_docker_driver(record) else ["its veth peer is not visible"]
-        else:
-            found += [
-                f"address {each} is missing"
-                for each in record.addresses
-                if each not in seen.addresses
-            ]
+        if (seen := container_end(host, end.link)) is not None:
+            found += _changes(record, seen)
+        # Docker keeps the interface on the host before a container starts and after it ends. And
+        # the kernel deletes the host end only some time after an ended container's namespace.
+        elif not is_of_docker_driver(record) and has_namespace(record, attachments.host.files):
+            found.append("its veth peer is not visible")
         result.problems += [f"{_name(record)}: {text}" for text in found]
     return result, ends
+
+
+def _changes(record: Attachment, seen: ContainerEnd) -> list[str]:
+    """List what a container has changed on its interface."""
+    if not seen.up:  # which also removes the IPv6 addresses
+        return ["the interface is down"]
+    found = [f"address {one} is missing" for one in record.addresses if one not in seen.addresses]
+    added = (each for each in seen.addresses if each not in record.addresses)
+    found += (f"address {each} was not given to it" for each in added)
+    if record.mtu not in (0, seen.mtu):
+        found.append(f"its MTU is {seen.mtu}, not {record.mtu}")
+    return found
 
 
 async def _compare_addresses(result: Audit, attachments: Attachments, owned: Owned) -> None:

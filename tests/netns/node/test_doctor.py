@@ -102,36 +102,32 @@ async def test_all_is_well_only_if_packets_have_passed():
         assert checks["outbound NAT"].endswith(f"leave as {first.address}")
 
         fault = tc(ports["a"], "egress", DROP)
-        await stage(first, fault, ("fail", "containers", f"from a ({guests['a'].address})"))
+        await stage(first, fault, ("fail", "containers", f"host to a ({guests['a'].address})"))
         fault = nft("nat hook postrouting priority 50", "udp dport 9 snat to ip saddr")
         await stage(first, fault, ("fail", "outbound NAT", "untranslated"))
 
 
 @pytest.mark.daily
 async def test_faults_between_containers():
-    async with network() as (lab, guests, ports):
+    async with network() as (lab, _, ports):
         first, second = lab.hosts
         isolate = "; ".join(f"bridge link set dev {ports[name]} isolated %s" for name in "ab")
         fault = isolate % ("on", "on"), isolate % ("off", "off")
         await stage(first, fault, ("fail", "containers", "not even ARP passes"))
         fault = tc(ports["far"], "egress", DROP_LARGE)
-        await stage(first, fault, ("fail", "containers", "small packets pass"), on=second)
+        # only the container's own host knows that it has not lowered its MTU
+        await stage(first, fault, ("warn", "containers", "small packets pass"), on=second)
+        await stage(second, fault, ("fail", "containers", "small packets pass"))
         fault = tc("vethwe-bridge", "egress", DROP)
         await stage(first, fault, ("fail", "peers", "the routers hear each other"))
         fault = tc(ports["far"], "egress", DROP_TCP)
-        await stage(first, fault, ("warn", "containers", "pings pass, but TCP packets"), on=second)
+        await stage(first, fault, ("warn", "containers", "pass, but TCP packets"), on=second)
         # the node does not read sets, so only the packets show what this rule does
         bogons = "add set ip t s { type ipv4_addr; flags interval; elements = { 10.0.0.0/8 }; }"
         add, remove = nft("filter hook forward priority 0", "ip saddr @s drop")
         fault = add.replace("add chain", f"{bogons}; add chain"), remove
         named = ("warn", "forward policy", "@s drop")
         await stage(first, fault, ("fail", "containers", "a filter of this host drops"), named)
-        # what a container does itself fails no playbook
-        ignore = "sysctl -w net.ipv4.icmp_echo_ignore_all="
-        fault = f"{ignore}1", f"{ignore}0"
-        await stage(first, fault, ("warn", "containers", "pings are lost"), on=guests["far"])
-        fault = "ip link set ethwe down", "ip link set ethwe up"
-        await stage(first, fault, ("warn", "containers", "ethwe is down in a"), on=guests["a"])
 
 
 @pytest.mark.daily
@@ -143,6 +139,21 @@ async def test_faults_of_the_host():
         failed = {each["Name"]: each for each in await doctor(first) if each["State"] == "fail"}
         assert "from containers" in failed["name server"]["Detail"]
         await first.run("sh", "-c", fault[1])
+
+        guests["a"].ip(f"route add default via {(await first.expose())[0]}")
+        rule = f"ip daddr {second.address} udp dport 9"
+        fault = nft("filter hook prerouting priority -300", f"{rule} notrack")
+        await stage(first, fault, ("warn", "outbound NAT", f"from a ({guests['a'].address}) to"))
+        # a deny that the node has read is the operator's intent
+        await first.run("iptables", "-I", "FORWARD", "-d", second.address, "-j", "DROP")
+
+        async def is_untested():
+            checks = {each["Name"]: each["Detail"] for each in await doctor(first)}
+            return f"no packet from {guests['a'].address}" in checks["outbound NAT"]
+
+        await until(is_untested, "the doctor says what it could not test")
+        await until_says(first)
+        await first.run("iptables", "-D", "FORWARD", "-d", second.address, "-j", "DROP")
 
         first.ip("tuntap add vpn7 mode tun", "link set vpn7 up")
         for target, name in ((guests["a"].address, "route"), (second.address, "peers")):
@@ -160,10 +171,16 @@ async def test_faults_of_the_host():
 
 @pytest.mark.daily
 async def test_both_families_are_proved():
-    async with network("--ipalloc-range6=fd00:32::/56") as (lab, _, ports):
+    async with network("--ipalloc-range6=fd00:32::/56") as (lab, guests, ports):
         first, second = lab.hosts
         fault = tc(ports["far"], "egress", f"protocol ipv6 {DROP}")
-        await stage(first, fault, ("fail", "containers", "to far (fd00:32:"), on=second)
+        # a firewall in the container may drop neighbour solicitations too
+        await stage(first, fault, ("warn", "containers", "to far (fd00:32:"), on=second)
+
+        guests["a"].sysctl({"net/ipv6/conf/all/disable_ipv6": 1})
+        (changed,) = await until_says(first, ("warn", "audit", f"address {guests['a'].ipv6}/"))
+        assert changed["Detail"].endswith("is missing")
+        await until_says(second, ("warn", "containers", "to a (fd00:32:"))
 
 
 @pytest.mark.daily

@@ -1,12 +1,11 @@
 """Checks for ``weft doctor`` that containers reach each other by ARP, full-size pings, TCP and UDP.
 
-A container's own firewall may drop every probe except ARP and neighbour solicitations. A lost
-packet is therefore a failure only if the container cannot have caused the loss. For the same
-reason, a fault is reported only if it affects all probes to one host, or all probes from one
-sender (:mod:`weftnet.control.proofs.exchange`).
+Every pair of sender and target that loses a probe is reported. That is a failure only if no
+container can have caused the loss, and otherwise a warning. A container's own firewall may drop
+every probe except ARP, and the settings of another host's container are not known here.
 
 If network policy may apply, no IP packets are sent, because they would be counted as denials. All
-functions block.
+functions that send probes block.
 """
 
 from __future__ import annotations
@@ -16,28 +15,26 @@ import random
 import socket
 import struct
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence, Set
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator, Sequence, Set
+from dataclasses import dataclass
 from functools import cache
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from weftnet.base.ip import Address, Interface, Network, checksum
 from weftnet.base.text import list_some
-from weftnet.containers.inventory import container_end
 from weftnet.containers.records import Attachment
-from weftnet.containers.verify import host_problems
 from weftnet.control.proofs.exchange import (
-    DISCARD_PORT,
     Probe,
     Sender,
+    as_found,
     exchange,
     is_answered,
     label_of,
     source_on_leaving,
 )
 from weftnet.doctor.check import CONTAINERS, FAIL, OK, WARN, Check
-from weftnet.linux.links import find_link
-from weftnet.linux.rtnetlink import RouteSocket
 
 NAME: Final = CONTAINERS
 THIS_HOST: Final = "this host"
@@ -45,133 +42,116 @@ THIS_HOST: Final = "this host"
 HOSTS_MAX: Final = 16
 #: Maximum number of a host's containers that one sender probes in a subnet.
 _TARGETS_MAX: Final = 3
-#: Maximum number of silent containers that are asked again by a broadcast request.
-_BROADCASTS_MAX: Final = 64
+#: Maximum number of pairs that a check names. It counts the others.
+_NAMED_MAX: Final = 6
 #: The time limits of the two rounds of probes. The second round finds out why a probe was lost.
 _FIRST_S, _SECOND_S = 1.25, 1.0
 #: For each IP version: the protocol, the ICMP types of request and reply, and the headers' length.
 _ICMP: Final = {4: (socket.IPPROTO_ICMP, 8, 0, 28), 6: (socket.IPPROTO_ICMPV6, 128, 129, 48)}
 _TOKEN_LEN: Final = 12
-_TRANSPORTS: Final = {"TCP": socket.SOCK_STREAM, "UDP": socket.SOCK_DGRAM}
+_ARP, _PINGS, _TCP, _UDP = "ARP requests", "pings", "TCP packets", "UDP packets"
 
 
 class Target(NamedTuple):
-    """An address of a container to probe.
+    """An address of a container to probe. ``host`` is the label of the container's host.
 
-    ``host`` is the label of the container's host. ``port`` is the bridge port of a local container.
+    The bridge ``port``, the ``mac`` and the ``mtu`` are known only for a local container.
     """
 
     host: str
     label: str
     address: Interface
     port: str = ""
-
-    def __str__(self) -> str:
-        return f"{self.label} ({self.address.ip})"
+    mac: str = ""
+    mtu: int = 0
 
 
 @dataclass
 class Pair:
-    """A sender and a target in one subnet, with the probes that were sent between them.
+    """A sender and a target in one subnet, with the ``probes`` between them, by their names.
 
-    ``is_filtered`` is true if this host's packet filter drops the sender's packets.
+    ``small`` and ``neighbour`` are the probes that find out why the others were lost.
+    ``is_untracked`` is true if nothing came back, and this host's conntrack has not seen the flow.
     """
 
     sender: Sender
-    source: Address
     target: Target
-    full: Probe | None = None
+    probes: dict[str, Probe | None]
     small: Probe | None = None
     neighbour: Probe | None = None
-    transports: dict[str, Probe | None] = field(default_factory=dict)
-    is_filtered: bool = False
+    is_untracked: bool = False
 
     @property
-    def is_reached(self) -> bool:
-        """True if the full-size ping was answered, or the solicitation if no ping was sent."""
-        return is_answered(self.full or self.neighbour)
+    def passed(self) -> list[str]:
+        """The names of the probes that were answered."""
+        return [name for name, probe in self.probes.items() if is_answered(probe)]
 
     @property
-    def lost_transports(self) -> list[str]:
-        """The protocols whose probes have left the sender, and got no response."""
-        sent = self.transports.items()
+    def lost(self) -> list[str]:
+        """The names of the probes that have left the sender, and got no response."""
+        sent = self.probes.items()
         return [name for name, one in sent if one and not (one.is_answered or one.is_refused)]
 
-    @property
-    def works(self) -> bool:
-        """True if the target was reached, and no TCP or UDP probe was lost."""
-        return self.is_reached and not self.lost_transports
-
-    def probes(self) -> list[Probe]:
-        """List the probes that were made."""
-        return [*filter(None, (self.full, self.small, self.neighbour, *self.transports.values()))]
+    def __str__(self) -> str:
+        host, label, address, *_ = self.target
+        return f"from {self.sender.label} to {label} ({address.ip}) on {host}"
 
 
-class Findings(NamedTuple):
-    """The results of the probes.
-
-    ``pairs`` are the pairs that were probed. ``local`` lists each local container, with whether it
-    has answered a neighbour request from the bridge.
-    """
-
-    pairs: list[Pair]
-    local: list[tuple[Attachment, bool]]
+def local_targets(records: Iterable[Attachment]) -> list[Target]:
+    """List the addresses at which these containers must respond. Raises NetlinkError."""
+    return [
+        Target(THIS_HOST, label_of(each), address, each.host_ifname, each.mac, each.mtu)
+        for each in as_found(records)
+        for address in each.addresses
+    ]
 
 
 def probe_containers(
-    host: Sender,
-    senders: Sequence[Sender],
-    records: Sequence[Attachment],
-    remote: Iterable[Target],
-    *,
-    with_ip: bool,
-) -> Findings:
+    host: Sender, senders: Sequence[Sender], targets: Sequence[Target], *, with_ip: bool
+) -> list[Pair]:
     """Send the probes, and return their results. ``host`` sends from the host's bridge.
+
+    The host asks each local container for its first address. The other pairs are a sample.
 
     Raises:
         OSError, PlatformError: a socket cannot be opened.
     """
-    own = [
-        Target(THIS_HOST, label_of(record), address, record.host_ifname)
-        for record in records
-        for address in record.addresses
-    ]
-    pairs = list(_pairs([*senders, host] if with_ip else senders, [*own, *remote]))
+    firsts = {each.port: each for each in reversed(targets) if each.port}.values()
+    pairs = [Pair(host, one, {_ARP: host.solicitation(one.address.ip, one.mac)}) for one in firsts]
     icmp = cache(lambda sender, ip: sender.open(ip, socket.SOCK_RAW, _ICMP[ip.version][0]))
-    for pair in pairs:
-        sender, source, target = pair.sender, pair.source, pair.target.address.ip
+    for sender, source, target in _sample([*senders, host] if with_ip else senders, targets):
+        address = target.address.ip
         if not with_ip:
-            pair.neighbour = sender.solicitation(target)
+            pairs.append(Pair(sender, target, {_ARP: sender.solicitation(address)}))
         elif (sock := icmp(sender, source)) is not None:
-            pair.full = _echo(sock, target, sender.mtu)
-            pair.transports = {
-                name: sender.probe_port(source, target, kind) for name, kind in _TRANSPORTS.items()
+            probes = {
+                _PINGS: _echo(sock, address, min(sender.mtu, target.mtu or sender.mtu)),
+                _TCP: sender.probe_port(source, address, socket.SOCK_STREAM),
+                _UDP: sender.probe_port(source, address, socket.SOCK_DGRAM),
             }
-    local = {one.key: [host.solicitation(one.addresses[0].ip, one.mac)] for one in records}
+            pairs.append(Pair(sender, target, probes))
 
     def send(timeout_s: float) -> None:
-        probes = [probe for pair in pairs for probe in pair.probes()]
-        probes += (probe for requests in local.values() for probe in requests if probe)
-        exchange(probes, timeout_s)
+        probes = (
+            one for pair in pairs for one in (*pair.probes.values(), pair.small, pair.neighbour)
+        )
+        exchange(filter(None, probes), timeout_s)
 
     send(_FIRST_S)
-    pairs = [each for each in pairs if each.probes() and not each.probes()[0].is_refused]
     for pair in pairs:
-        if pair.full is not None and not pair.full.is_answered:
-            pair.small = _echo(pair.full.sock, pair.target.address.ip, 0)
+        if (full := pair.probes.get(_PINGS)) and not full.is_answered:
+            pair.small = _echo(full.sock, pair.target.address.ip, 0)
             pair.neighbour = pair.sender.solicitation(pair.target.address.ip)
-    silent = [each for each in records if not is_answered(local[each.key][0])]
-    for record in silent[:_BROADCASTS_MAX]:  # The container may have changed its MAC address.
-        local[record.key].append(host.solicitation(record.addresses[0].ip))
     send(_SECOND_S)
     for pair in pairs:
-        if "UDP" in pair.lost_transports and (datagram := pair.transports["UDP"]):
-            pair.is_filtered = not pair.is_reached and source_on_leaving(datagram) is None
-    responding = [(one, any(map(is_answered, local[one.key]))) for one in records]
-    return Findings(pairs, responding)
+        if _UDP in pair.lost and not pair.passed and (datagram := pair.probes[_UDP]):
+            pair.is_untracked = source_on_leaving(datagram) is None
+    return pairs
 
 
-def _pairs(senders: Sequence[Sender], targets: Iterable[Target]) -> Iterator[Pair]:
+def _sample(
+    senders: Sequence[Sender], targets: Iterable[Target]
+) -> Iterator[tuple[Sender, Address, Target]]:
     """Pair senders with targets in each subnet, so that each sender and host gets a few pairs."""
     sources: defaultdict[Network, list[tuple[Sender, Address]]] = defaultdict(list)
     for sender in senders:
@@ -190,7 +170,7 @@ def _pairs(senders: Sequence[Sender], targets: Iterable[Target]) -> Iterator[Pai
         for (sender, source), name in visits:
             found = [each for each in groups[subnet][name] if each.address.ip != source]
             for target in random.sample(found, min(len(found), _TARGETS_MAX)):
-                yield Pair(sender, source, target)
+                yield sender, source, target
 
 
 def _echo(sock: socket.socket, target: Address, size: int) -> Probe:
@@ -210,121 +190,63 @@ def _echo(sock: socket.socket, target: Address, size: int) -> Probe:
     return Probe(sock, (str(target), 0), request, is_reply)
 
 
-def judge_containers(
-    findings: Findings, bridge: str, records: Sequence[Attachment], remote: Set[Target]
-) -> Check:
-    """Return a check that names the fault nearest to this host, or reports success.
+def judge_containers(pairs: Sequence[Pair], bridge: str, listed: Set[Target]) -> list[Check]:
+    """Return a check for each kind of loss, with the pairs that have it, or else report success.
 
-    A container that is just starting or stopping does not respond. Containers therefore count only
-    if they are still listed in ``records`` or ``remote``.
-
-    Raises:
-        NetlinkError: the kernel refused to show a link.
+    A container that is just stopping or changing does not respond. A pair therefore counts only if
+    both of its containers are still ``listed``.
     """
-    suspects = {each.host_ifname for each, responds in findings.local if not responds}
-    failed = [each for each in findings.pairs if not each.works]
-    suspects.update(port for pair in failed for port in (pair.sender.port, pair.target.port))
-    with RouteSocket() as host:
-        present = (each for each in records if each.host_ifname in suspects)
-        gone = suspects - {each.host_ifname for each in present if _runs(host, each)} - {bridge, ""}
-    local = [each for each in findings.local if each[0].host_ifname not in gone]
-    pairs = [
-        each
-        for each in findings.pairs
-        if gone.isdisjoint((each.sender.port, each.target.port))
-        if each.target.port or each.target in remote
-    ]
-    if silent := [record for record, responds in local if not responds]:
-        return _silent_containers(silent, bridge)
-    by_host = _broken(pairs, lambda pair: (pair.target.host, pair.source.version))
-    by_sender = _broken(pairs, lambda pair: (pair.source, pair.target.host == THIS_HOST))
-    if broken := by_host or by_sender:
-        return _broken_pairs(broken, bridge)
-    hosts = {each.target.host for each in pairs} - {THIS_HOST}
-    detail = f"{len(local)} of this host respond on {bridge}"
-    if hosts:
+    ports = {bridge, *(each.port for each in listed)}
+    pairs = [each for each in pairs if each.target in listed and each.sender.port in ports]
+    bridged = [each for each in pairs if each.sender.netns is not None]
+    # A container may route its packets elsewhere, and the operator may deny some pairs.
+    is_filtered = all(each.is_untracked for each in bridged) and (
+        len({each.sender for each in bridged}) > 1
+    )
+    faults = [(_explain(each, bridge, is_filtered), each) for each in pairs if each.lost]
+    kinds: dict[str, tuple[Check, list[str]]] = {}
+    for check, pair in sorted(faults, key=lambda each: each[0].state != FAIL):
+        kinds.setdefault(check.detail, (check, []))[1].append(str(pair))
+    if kinds:
+        return [
+            replace(check, detail=f"{loss} {list_some([*dict.fromkeys(named)], _NAMED_MAX)}")
+            for loss, (check, named) in kinds.items()
+        ]
+    local = {each.target.port for each in pairs} - {""}
+    detail = f"{len(local)} of this host respond on {bridge}" if local else "none runs on this host"
+    reached = (each.target.host for each in pairs if each.passed == [_PINGS, _TCP, _UDP])
+    if hosts := {*reached} - {THIS_HOST}:
         detail += f"; TCP, UDP and pings of full size reach those of {list_some(sorted(hosts))}"
-    return Check(NAME, OK, detail)
+    return [Check(NAME, OK, detail)]
 
 
-def _runs(host: RouteSocket, record: Attachment) -> bool:
-    """Return whether a container has its interface.
-
-    Docker keeps the interface in the host's namespace before a container starts and after it ends.
-    """
-    link = find_link(host, record.host_ifname)
-    return link is not None and container_end(host, link) is not None
-
-
-def _broken(pairs: Sequence[Pair], key: Callable[[Pair], object]) -> list[Pair]:
-    """Group the pairs by ``key``, and return the pairs of those groups in which no pair works."""
-    working = {key(each) for each in pairs if each.works}
-    return [each for each in pairs if key(each) not in working]
-
-
-def _silent_containers(silent: Sequence[Attachment], bridge: str) -> Check:
-    """Explain containers that do not answer ARP. A cause inside the container is only a warning."""
-    with RouteSocket() as host:
-        changed = {each.key: _own_change(host, each) for each in silent}
-        cut_off = [each for each in silent if not changed[each.key]]
-        first = (cut_off or silent)[0]
-        problems = host_problems(host, first.desired(), host_name=first.host_ifname)
-    named = list_some([f"{label_of(each)} ({each.addresses[0].ip})" for each in cut_off or silent])
-    detail = f"no response to ARP on {bridge} from {named}"
-    again = f"unless that is intended, restart {label_of(first)}, or attach it again"
-    if not cut_off:
-        return Check(NAME, WARN, f"{detail}: {changed[first.key]}", again)
-    if problems:
-        return Check(NAME, FAIL, f"{detail}: {'; '.join(problems)}", again)
-    return Check(NAME, FAIL, detail, _filters(bridge, first.host_ifname))
-
-
-def _own_change(host: RouteSocket, record: Attachment) -> str:
-    """Return the change inside a container that keeps it from responding, or "" if none is seen."""
-    link = find_link(host, record.host_ifname)
-    if link is None or (inner := container_end(host, link)) is None:
-        return ""
-    if not inner.up:
-        return f"{inner.ifname} is down in {label_of(record)}"
-    has_address = record.addresses[0].ip in (each.ip for each in inner.addresses)
-    return "" if has_address else f"{inner.ifname} in {label_of(record)} lacks that address"
-
-
-def _broken_pairs(pairs: Sequence[Pair], bridge: str) -> Check:
-    """Explain failed pairs, using those whose probes reveal most about the cause."""
-    unreached = [each for each in pairs if not each.is_reached]
-    too_large = [each for each in unreached if is_answered(each.small)]
-    unresolved = [each for each in unreached if not is_answered(each.neighbour)]
-    filtered = [each for each in unreached if each.is_filtered]
-    first, *_ = alike = too_large or unresolved or filtered or unreached or pairs
-    route = f"from {first.sender.label} to {first.target} on {first.target.host}"
-    if others := sorted({each.target.host for each in alike} - {first.target.host}):
-        route += f", and likewise to {list_some(others)}"
-    there = "" if first.target.host == THIS_HOST else f"run 'weft doctor' on {first.target.host}; "
-    if too_large:
-        detail = f"small packets pass, but those of {first.sender.mtu} bytes are lost {route}"
-        remedy = f"compare the MTUs of both containers and of 'ip link show master {bridge}'"
-        return Check(NAME, FAIL, detail, there + remedy)
-    filters = _filters(bridge, first.sender.port)
-    if unresolved:
-        return Check(NAME, FAIL, f"not even ARP passes {route}", there + filters)
-    if filtered:
-        return Check(NAME, FAIL, f"a filter of this host drops the IP packets {route}", filters)
-    unless = "unless a firewall in that container drops them"
-    if unreached:
-        remedy = f"{unless}, {there}look for a wrong entry with 'ip neigh' in both; {filters}"
-        return Check(NAME, WARN, f"ARP passes, but pings are lost {route}", remedy)
-    lost = " and ".join(first.lost_transports)
-    detail = f"pings pass, but {lost} packets to port {DISCARD_PORT} are lost {route}"
-    remedy = (
-        f"{unless}, look for a filter on the way; if only the fast path loses them, try without "
-        "checksum offload: 'ethtool -K UPLINK tx off'"
-    )
-    return Check(NAME, WARN, detail, remedy)
-
-
-def _filters(bridge: str, port: str) -> str:
-    return (
+def _explain(pair: Pair, bridge: str, is_filtered: bool) -> Check:
+    """Say what a pair has lost, without naming the pair, and where to look for the cause."""
+    target = pair.target
+    look = (
         f"look for what drops frames on {bridge}, with 'bridge -d link show', 'bridge vlan show', "
-        f"'nft list ruleset', and 'tc filter show dev {port} ingress' or egress"
+        f"'nft list ruleset', and 'tc filter show dev {target.port or pair.sender.port} ingress' "
+        "or egress"
     )
+    state, remedy = FAIL, look
+    if not target.port:
+        state = WARN
+        remedy = f"run 'weft doctor' on {target.host}, which sees its containers' settings; {look}"
+    unless = "unless a firewall or a setting of one of these containers drops them"
+    if is_answered(pair.small) and _PINGS in pair.lost:
+        return Check(NAME, state, "small packets pass, but those of full size are lost", remedy)
+    if pair.passed:
+        detail = f"{' and '.join(pair.passed)} pass, but {' and '.join(pair.lost)} are lost"
+        remedy = (
+            f"{unless}, look for a filter on the way; if only the fast path loses TCP and UDP, try "
+            "without checksum offload: 'ethtool -K UPLINK tx off'"
+        )
+        return Check(NAME, WARN, detail, remedy)
+    if not is_answered(pair.neighbour):
+        if target.address.version == 6:
+            return Check(NAME, WARN, "neighbour solicitations are lost", f"{unless}, {remedy}")
+        return Check(NAME, state, "not even ARP passes", remedy)
+    if is_filtered and pair.is_untracked:
+        return Check(NAME, FAIL, "a filter of this host drops the IP packets", look)
+    remedy = f"{unless}, look for a wrong entry with 'ip neigh' in both; {remedy}"
+    return Check(NAME, WARN, "ARP passes, but IP packets are lost", remedy)

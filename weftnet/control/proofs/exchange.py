@@ -19,8 +19,11 @@ from ipaddress import ip_address
 from itertools import islice
 from typing import Final
 
+from msgspec.structs import replace
+
 from weftnet.base.errors import WeftError
 from weftnet.base.ip import Address, Family, Interface
+from weftnet.containers.inventory import container_end
 from weftnet.containers.namespace_search import Namespaces
 from weftnet.containers.records import Attachment
 from weftnet.control.ping import frames
@@ -187,7 +190,7 @@ def is_answered(probe: Probe | None) -> bool:
 
 
 def source_on_leaving(probe: Probe) -> Address | None:
-    """Return a UDP probe's source address after NAT, or None if the packet filter has dropped it.
+    """Return a UDP probe's source address after NAT, or None if it was dropped or not tracked.
 
     Raises:
         OSError: conntrack cannot be asked.
@@ -201,6 +204,25 @@ def label_of(record: Attachment) -> str:
     return record.label or record.container[:12]
 
 
+def as_found(records: Iterable[Attachment]) -> Iterator[Attachment]:
+    """Yield the records with the name, MAC address and MTU that their interfaces have now.
+
+    Leave out the addresses that a container lacks, and interfaces that are down or not in a
+    container. The audit reports these differences.
+
+    Raises:
+        NetlinkError: the kernel refused to show a link.
+    """
+    with RouteSocket() as host:
+        for record in records:
+            port = find_link(host, record.host_ifname)
+            if port is None or (end := container_end(host, port)) is None or not end.up:
+                continue
+            if kept := tuple(each for each in record.addresses if each in end.addresses):
+                mtu = min(end.mtu, port.mtu)
+                yield replace(record, ifname=end.ifname, mac=end.mac, mtu=mtu, addresses=kept)
+
+
 @contextmanager
 def open_senders(records: Sequence[Attachment], files: HostFiles) -> Iterator[list[Sender]]:
     """Open senders in some of these containers, beginning with one container of each subnet.
@@ -212,7 +234,7 @@ def open_senders(records: Sequence[Attachment], files: HostFiles) -> Iterator[li
     ordered = {each.key: each for each in (*firsts.values(), *records)}.values()
     with ExitStack() as resources, RouteSocket() as host:
         unknown, senders = Namespaces(host, files), []
-        for record in islice(ordered, SENDERS_MAX):
+        for record in islice(as_found(ordered), SENDERS_MAX):
             if (end := find_link(host, record.host_ifname)) is None:
                 continue
             try:
@@ -220,7 +242,7 @@ def open_senders(records: Sequence[Attachment], files: HostFiles) -> Iterator[li
             except WeftError:  # The container has just ended, or this process cannot see it.
                 continue
             resources.enter_context(netns)
-            label, mtu = label_of(record), record.mtu or end.mtu
+            label, mtu = label_of(record), record.mtu
             senders.append(
                 Sender(label, record.ifname, end.name, record.addresses, mtu, resources, netns)
             )

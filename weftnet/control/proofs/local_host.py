@@ -3,19 +3,20 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from typing import Final, NamedTuple
 
 from weftnet.api.node_view import NodeView
 from weftnet.base.ip import Address, Family, Interface
+from weftnet.base.text import list_some
 from weftnet.base.threads import run_in_thread
 from weftnet.containers.audit import Audit
 from weftnet.containers.records import Attachment, is_of_docker_driver
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.ping.queries import PeerQueries
 from weftnet.control.proofs import containers, names, outbound
-from weftnet.control.proofs.containers import THIS_HOST, Findings, Target
+from weftnet.control.proofs.containers import THIS_HOST, Pair, Target
 from weftnet.control.proofs.exchange import Sender, open_senders
 from weftnet.doctor.check import FAIL, OK, Check
 from weftnet.host.files import HostFiles
@@ -70,13 +71,12 @@ class LocalHost:
         with ExitStack() as held, open_senders(self._records, self._parts.files) as senders:
             yield Sender(THIS_HOST, self.bridge, self.bridge, exposed, self._mtu, held), senders
 
-    def probe_containers(self, remote: Sequence[Target]) -> Findings:
+    def probe_containers(self, remote: Sequence[Target]) -> list[Pair]:
         """Send probes to the local containers, and to those among ``remote``. Blocks."""
+        targets = [*containers.local_targets(self._records), *remote]
         with self._senders() as (host, senders):
             with_ip = not self._parts.has_policy
-            return containers.probe_containers(
-                host, senders, self._records, remote, with_ip=with_ip
-            )
+            return containers.probe_containers(host, senders, targets, with_ip=with_ip)
 
     def prove_routes(self) -> list[Check]:
         """Ask the kernel for the host's routes to its containers. Blocks."""
@@ -111,34 +111,40 @@ class LocalHost:
     async def prove_outbound(self, targets: Sequence[Address]) -> list[Check]:
         """Test outbound NAT by sending a datagram to one of ``targets``.
 
-        Without a suitable target, check only that the host has a chain for source NAT.
+        For an exit from which no datagram can be sent, check that the host has a chain for NAT.
         """
         if not self._parts.host.settings.filters_packets:
             return []
+        codes = {each.code for each in self._parts.host.view().warnings}
 
-        def probe() -> tuple[list[outbound.Exit], list[Check]]:
+        def probe() -> Check | dict[outbound.Exit, Address | None]:
             plain = [each.address.network for each in self._exposed if not each.masquerade]
             with self._senders() as (host, senders):
                 # Under network policy only the host sends, since an egress policy would count a
                 # pod's datagram as a denial.
                 exits = outbound.find_exits(host, () if self._parts.has_policy else senders, plain)
-                return exits, outbound.prove_outbound(host, exits, targets)
+                has_deny = WarningCode.PACKET_FILTER_DENY in codes
+                return outbound.prove_outbound(exits, targets, has_deny=has_deny)
 
-        exits, checks = await run_in_thread(probe, abandon_on_cancel=True)
-        if checks:
-            return checks
-        if not exits:
-            return [Check(outbound.NAME, OK, "no container leaves the overlay by this host")]
-        for egress in exits:
-            if not await self._has_nat_chain(egress):
-                return [outbound.untranslated(egress)]
-        detail = "its chains are installed; no packet was sent, since no other host can take it"
+        found = await run_in_thread(probe, abandon_on_cancel=True)
+        if isinstance(found, Check):
+            return [found]
+        parts = []
+        if untested := [egress for egress, source in found.items() if source is None]:
+            chains = [each["chain"] for each in await nft.list_chains("nat")]
+            if missing := [each for each in untested if not self._has_nat_chain(each, chains)]:
+                return [outbound.untranslated(missing[0])]
+            named = list_some([str(each.source) for each in untested])
+            parts.append(f"its chains are installed, but no packet from {named} could test them")
+        if sources := sorted({str(each) for each in found.values() if each}):
+            labels = sorted({egress.sender.label for egress, source in found.items() if source})
+            parts.append(f"packets from {list_some(labels)} leave as {list_some(sources)}")
+        detail = "; ".join(parts) or "no container leaves the overlay by this host"
         return [Check(outbound.NAME, OK, detail)]
 
-    async def _has_nat_chain(self, egress: outbound.Exit) -> bool:
+    def _has_nat_chain(self, egress: outbound.Exit, chains: Sequence[Mapping[str, str]]) -> bool:
         """Return whether the owner of an exit, Docker or this node, has a chain for source NAT."""
         family, own = Family.of(egress.source).nft, table_name(self.bridge)
-        chains = (each["chain"] for each in await nft.list_chains("nat"))
         tables = {
             each["table"]
             for each in chains

@@ -8,14 +8,13 @@ the datagram has left this host.
 from __future__ import annotations
 
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from ipaddress import ip_address
 from typing import Final, NamedTuple
 
 from weftnet.base.ip import Address, Network
-from weftnet.base.text import list_some
-from weftnet.control.proofs.exchange import Sender, exchange, source_on_leaving
-from weftnet.doctor.check import FAIL, OK, WARN, Check
+from weftnet.control.proofs.exchange import Probe, Sender, exchange, source_on_leaving
+from weftnet.doctor.check import FAIL, WARN, Check
 from weftnet.linux.addresses import addresses_of
 from weftnet.linux.interface_names import GATEWAY_BRIDGE
 from weftnet.linux.links import find_link
@@ -28,6 +27,7 @@ _RESTART_DOCKER: Final = (
     "run 'systemctl restart docker', which restores its rules; without live-restore, that stops "
     "the containers, and starts only those with a restart policy again"
 )
+_FIND_RULE: Final = "look for an earlier NAT rule or for notrack with 'nft list ruleset'"
 _ARP_S: Final = 0.8
 #: Number of datagrams, and the pause after each. The first datagram may have to wait for ARP.
 _TRIES, _PAUSE_S = 4, 0.03
@@ -41,6 +41,9 @@ class Exit(NamedTuple):
     source: Address
     gateway: Address
     bridge: str
+
+    def __str__(self) -> str:
+        return f"{self.sender.label} ({self.source})"
 
 
 def find_exits(
@@ -78,15 +81,19 @@ def _default_routes() -> list[tuple[str, Address, Address]]:
     ]
 
 
-def prove_outbound(host: Sender, exits: Sequence[Exit], peers: Sequence[Address]) -> list[Check]:
+def prove_outbound(
+    exits: Sequence[Exit], peers: Sequence[Address], *, has_deny: bool
+) -> Check | dict[Exit, Address | None]:
     """Test that containers reach their gateways, and that their packets to ``peers`` get NAT.
 
-    Return an empty list if all gateways respond, but no peer has the IP family of any exit.
+    Return the fault, or else each exit's source address after NAT. That is None if no peer has the
+    exit's IP family, or if a deny stops the datagram: one in the container, or one of the operator,
+    provided that the node knows of any (``has_deny``).
 
     Raises:
         OSError, PlatformError: a socket cannot be opened, or conntrack cannot be asked.
     """
-    inside = [each for each in exits if each.sender is not host]
+    inside = [each for each in exits if each.sender.netns is not None]
     # Send the ARP requests by unicast. The host would answer a broadcast on any interface, even on
     # a port that has been removed from its bridge.
     with RouteSocket() as netlink:
@@ -100,27 +107,26 @@ def prove_outbound(host: Sender, exits: Sequence[Exit], peers: Sequence[Address]
     exchange(filter(None, requests.values()), _ARP_S)
     for egress, request in requests.items():
         if request is not None and not request.is_answered and _remains(egress):
-            return [_without_gateway(egress)]
+            return _without_gateway(egress)
 
     targets: dict[int, Address] = {each.version: each for each in reversed(peers)}
-    tested = [each for each in exits if each.source.version in targets]
-    own = _sources(tested, targets, lambda egress: (egress.sender, egress.source))
-    # The operator may block traffic from containers to other hosts. In that case, send from the
-    # gateway's address instead, which is in the same subnet as the container.
-    filtered = [each for each in tested if own[each] is None and _remains(each)]
-    substitute = _sources(filtered, targets, lambda egress: (host, egress.gateway))
-    if same := [each for each in tested if own[each] == each.source]:
-        return [untranslated(same[0])]
-    if unknown := [each for each in filtered if substitute[each] in (None, each.gateway)]:
-        egress = unknown[0]
-        target = targets[egress.source.version]
-        detail = f"a datagram from {egress.sender.label} to {target} is dropped"
-        remedy = "unless that is intended, look for the rule with 'nft list ruleset'"
-        return [Check(NAME, WARN, detail, remedy)]
-    sources = sorted({str(each) for each in (*own.values(), *substitute.values()) if each})
-    return (
-        [Check(NAME, OK, f"containers' packets leave as {list_some(sources)}")] if sources else []
-    )
+    sent = _send({each: targets.get(each.source.version) for each in exits})
+    sources = {each: source_on_leaving(sent[each]) if each in sent else None for each in exits}
+    if same := [each for each in exits if sources[each] == each.source]:
+        return untranslated(same[0])
+    # A datagram without a conntrack entry was dropped, or has left untracked, and so without NAT.
+    # Whether the container's packets are tracked shows in a datagram to the host itself.
+    unproved = {each: each.gateway for each in exits if not sources[each] and _remains(each)}
+    for egress, probe in _send(unproved).items():
+        is_tracked = source_on_leaving(probe) is not None
+        if probe.is_answered and not is_tracked:
+            detail = f"packets from {egress} bypass conntrack, and so leave this host untranslated"
+            return Check(NAME, FAIL, detail, _FIND_RULE)
+        if egress in sent and not sent[egress].is_refused and not (has_deny and is_tracked):
+            detail = f"a datagram from {egress} to {sent[egress].to[0]} is dropped, or not tracked"
+            remedy = "unless that is intended, look for a drop or notrack with 'nft list ruleset'"
+            return Check(NAME, WARN, detail, remedy)
+    return sources
 
 
 def _remains(egress: Exit) -> bool:
@@ -129,24 +135,18 @@ def _remains(egress: Exit) -> bool:
     return egress.sender.netns is None or route in egress.sender.run(_default_routes)
 
 
-def _sources(
-    exits: Sequence[Exit],
-    targets: Mapping[int, Address],
-    origin: Callable[[Exit], tuple[Sender, Address]],
-) -> dict[Exit, Address | None]:
-    """Send a datagram for each exit. Return its source after NAT, or None if it was dropped."""
-    probes = {}
-    for egress in exits:
-        sender, source = origin(egress)
-        probes[egress] = sender.probe_port(source, targets[source.version], socket.SOCK_DGRAM)
-    found: dict[Exit, Address | None] = dict.fromkeys(exits)
+def _send(targets: Mapping[Exit, Address | None]) -> dict[Exit, Probe]:
+    """Send datagrams from each exit to its target, until they have conntrack entries."""
+    probes = {
+        egress: probe
+        for egress, target in targets.items()
+        if target and (probe := egress.sender.probe_port(egress.source, target, socket.SOCK_DGRAM))
+    }
+    waiting = list(probes.values())
     for _ in range(_TRIES):
-        if waiting := {
-            egress: probe for egress, probe in probes.items() if probe and not found[egress]
-        }:
-            exchange(waiting.values(), _PAUSE_S)
-            found |= {egress: source_on_leaving(probe) for egress, probe in waiting.items()}
-    return found
+        exchange(waiting, _PAUSE_S)
+        waiting = [each for each in waiting if source_on_leaving(each) is None]
+    return probes
 
 
 def _without_gateway(egress: Exit) -> Check:
@@ -161,11 +161,10 @@ def _without_gateway(egress: Exit) -> Check:
 
 def untranslated(egress: Exit) -> Check:
     """Return the failure of an exit whose masquerading is missing."""
-    detail = f"packets from {egress.sender.label} ({egress.source}) leave this host untranslated"
+    detail = f"packets from {egress} leave this host untranslated"
     if egress.bridge == GATEWAY_BRIDGE:
         detail += (
             f": Docker's masquerading for {GATEWAY_BRIDGE} is gone, as after a flushed ruleset"
         )
         return Check(NAME, FAIL, detail, _RESTART_DOCKER)
-    remedy = "look for an earlier NAT rule or for notrack with 'nft list ruleset'"
-    return Check(NAME, FAIL, detail, remedy)
+    return Check(NAME, FAIL, detail, _FIND_RULE)

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import enum
 import random
-from collections import defaultdict
+from collections import Counter, defaultdict
+from collections.abc import Collection
 from functools import partial
 from typing import Final
 
@@ -19,7 +20,7 @@ from weftnet.base.names import PeerName
 from weftnet.base.text import list_some
 from weftnet.base.threads import run_in_thread
 from weftnet.contract.overlays import FAST, VXLAN_PORT_STEP
-from weftnet.contract.status import RouteKind
+from weftnet.contract.status import LOSS_REMEDY, RouteKind
 from weftnet.contract.warnings import WarningCode
 from weftnet.control.ping.frames import BY_ROUTER, PASSIVE, SIZE_MIN
 from weftnet.control.ping.network import Network, address_in
@@ -37,6 +38,8 @@ NAME: Final = "peers"
 HOSTS_MAX: Final = 128
 TIMEOUT_S: Final = 2.0
 _NAMED_MAX: Final = 3
+#: The number of pings that test a link for loss, and the time limit of each. One may be lost.
+_BURST, _BURST_S = 16, 1.5
 
 
 class Outcome(enum.Enum):
@@ -47,6 +50,8 @@ class Outcome(enum.Enum):
     HEARD = enum.auto()
     #: The peer's router cannot answer pings, and the peer is not a neighbour.
     UNTESTED = enum.auto()
+    #: Pings pass, but only some of them.
+    LOSSY = enum.auto()
     BLACK_HOLE = enum.auto()
     #: Pings pass by VXLAN but not by the sleeve, which ARP needs.
     NO_SLEEVE = enum.auto()
@@ -59,20 +64,31 @@ class Outcome(enum.Enum):
 
 
 async def probe_peers(
-    network: Network, prober: Prober, ask: Ask, mtu: int
+    network: Network, prober: Prober, ask: Ask, mtu: int, sample: Collection[PeerName]
 ) -> dict[PeerName, Outcome]:
-    """Probe the peers of the topology concurrently. If there are too many, prefer neighbours."""
+    """Probe the peers of the topology concurrently. If there are too many, prefer neighbours.
+
+    Also test the links to ``sample`` for loss, which would otherwise be blamed on their containers.
+    """
     peers = random.sample(list(network.routes), len(network.routes))
-    peers.sort(key=lambda peer: peer not in network.links)
+    peers.sort(key=lambda peer: (peer not in sample, peer not in network.links))
     outcomes: dict[PeerName, Outcome] = {}
+    losses = Counter[PeerName]()
 
     async def probe(peer: PeerName) -> None:
         outcomes[peer] = await _Trial(network, prober, peer, mtu).run(ask)
 
+    async def ping_once(peer: PeerName) -> None:
+        if await prober.ping(peer, PASSIVE, _BURST_S) is None:
+            losses[peer] += 1
+
     async with anyio.create_task_group() as tasks:
         for peer in peers[:HOSTS_MAX]:
             tasks.start_soon(probe, peer)
-    return outcomes
+        for peer in [*filter(network.answers, sample)] * _BURST:
+            tasks.start_soon(ping_once, peer)
+    lossy = (peer for peer in sample if losses[peer] > 1 and outcomes[peer] is Outcome.REACHED)
+    return outcomes | dict.fromkeys(lossy, Outcome.LOSSY)
 
 
 class _Trial:
@@ -190,6 +206,9 @@ def _fault(outcome: Outcome, labels: list[str], port: int, mtu: int) -> Check | 
         "directions; 'weft doctor' on each host names its own firewall"
     )
     match outcome:
+        case Outcome.LOSSY:
+            detail = f"some of the frames to or from {hosts} are lost"
+            return Check(NAME, WARN, detail, LOSS_REMEDY, WarningCode.LINK_LOSSY)
         case Outcome.BLACK_HOLE:
             detail = f"MTU black hole: small frames reach {hosts}, those of {mtu} bytes do not"
             remedy = (

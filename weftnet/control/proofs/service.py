@@ -63,6 +63,8 @@ class _Run:
         self._deadline = anyio.current_time() + DEADLINE_S
         self._results: dict[str, list[Check]] = {_ROUTER: []}
         self._outcomes: dict[PeerName, Outcome] = {}
+        #: The other hosts whose containers are probed.
+        self._sample: list[PeerName] = []
         self._peers_probed = anyio.Event()
 
     async def run(self) -> list[Check]:
@@ -78,6 +80,9 @@ class _Run:
             self._results[_ROUTER] = [_router(view)]
             # Without a router the other proofs would fail too, and would report the same fault.
             if view.ready is not None and view.report is not None:
+                endpoints = {} if view.networks is None else view.networks.endpoints
+                hosts = [peer for peer in endpoints if peer in network.routes]
+                self._sample = random.sample(hosts, min(len(hosts), containers.HOSTS_MAX))
                 start(peers.NAME, partial(self._peers, network))
                 start(PORTS, partial(prove_ports, network, self._parts.queries))
                 local = LocalHost(self._parts, view.ready.bridge, view.ready.mtu)
@@ -86,9 +91,6 @@ class _Run:
                 start(ROUTE, partial(_in_thread, local.prove_routes))
                 start(names.NAME, partial(_in_thread, partial(local.prove_names, view)))
                 start(outbound.NAME, partial(self._outbound, network, local))
-        if any(each.state != OK for each in self._results.get(containers.NAME, ())):
-            # The audit's problems would repeat why a container does not respond.
-            self._results[_AUDIT] = [each for each in self._results[_AUDIT] if each.state != WARN]
         return [check for checks in self._results.values() for check in checks]
 
     async def _limited(self, name: str, proof: Callable[[], Awaitable[list[Check]]]) -> None:
@@ -110,7 +112,9 @@ class _Run:
         try:
             if network.routes:
                 async with open_prober(network.ourself, ready.interface, ready.bridge) as prober:
-                    self._outcomes = await peers.probe_peers(network, prober, ask, ready.mtu)
+                    self._outcomes = await peers.probe_peers(
+                        network, prober, ask, ready.mtu, self._sample
+                    )
         finally:
             self._peers_probed.set()
         # Refresh the view, since the router may have detected a silent link in the meantime.
@@ -119,22 +123,15 @@ class _Run:
         return await peers.judge_peers(network, self._outcomes, ready.mtu)
 
     async def _containers(self, network: Network, local: LocalHost) -> list[Check]:
-        endpoints = {} if network.view.networks is None else network.view.networks.endpoints
-        hosts = [peer for peer in endpoints if peer in network.routes]
-        hosts = random.sample(hosts, min(len(hosts), containers.HOSTS_MAX))
-        remote = list(_targets(network, hosts))
-        findings = await run_in_thread(local.probe_containers, remote, abandon_on_cancel=True)
-        if not findings.local and not findings.pairs:
-            return [Check(containers.NAME, OK, "none runs on this host")]
-        await self._peers_probed.wait()
-        # After a failure, refresh the targets, since a remote container may just have ended.
-        if not all(each.works for each in findings.pairs):
-            hosts = list(filter(self._has_passed, hosts))
-            remote = list(_targets(await self._look(), hosts))
-        judge = partial(
-            containers.judge_containers, findings, local.bridge, local.attached(), {*remote}
-        )
-        return [await run_in_thread(judge)]
+        remote = list(_targets(network, self._sample))
+        pairs = await run_in_thread(local.probe_containers, remote, abandon_on_cancel=True)
+        listed = {each.target for each in pairs}
+        if any(each.lost for each in pairs):  # List them again: a container may just have ended.
+            await self._peers_probed.wait()
+            hosts = list(filter(self._has_passed, self._sample))
+            listed = {*_targets(await self._look(), hosts)}
+            listed.update(await run_in_thread(containers.local_targets, local.attached()))
+        return containers.judge_containers(pairs, local.bridge, listed)
 
     async def _outbound(self, network: Network, local: LocalHost) -> list[Check]:
         await self._peers_probed.wait()
@@ -152,13 +149,12 @@ async def _in_thread(proof: Callable[[], list[Check]]) -> list[Check]:
 
 
 def _targets(network: Network, hosts: Sequence[PeerName]) -> Iterator[Target]:
+    """Yield the addresses of these hosts' containers, except those that may be starting."""
     endpoints = {} if network.view.networks is None else network.view.networks.endpoints
     for peer in hosts:
-        for endpoint in endpoints.get(peer, ()):
+        for endpoint in (each for each in endpoints.get(peer, ()) if each.ready):
             label = endpoint.label or endpoint.container[:12]
-            yield from (
-                Target(network.label(peer), label, address) for address in endpoint.addresses
-            )
+            yield from (Target(network.label(peer), label, each) for each in endpoint.addresses)
 
 
 def _router(view: NodeView) -> Check:
@@ -175,10 +171,14 @@ async def _audit(parts: Parts) -> list[Check]:
         found = await parts.audit()
     except ConfigError as err:
         return [Check(_AUDIT, FAIL, str(err), _SEE_LOG)]
-    if not (faults := found.leaks or found.problems):
-        return [Check(_AUDIT, OK, "records, interfaces and addresses agree")]
-    remedy = "restart that container, or attach it again; 'weft audit' lists all findings"
-    return [Check(_AUDIT, FAIL if found.leaks else WARN, list_some(faults, 1), remedy)]
+    again = "restart that container, or attach it again; 'weft audit' lists all findings"
+    kinds = (FAIL, found.leaks, again), (WARN, found.problems, f"unless that is intended, {again}")
+    faults = [
+        Check(_AUDIT, state, list_some(texts, separator="; "), remedy)
+        for state, texts, remedy in kinds
+        if texts
+    ]
+    return faults or [Check(_AUDIT, OK, "records, interfaces and addresses agree")]
 
 
 async def _write_state(store: StateStore) -> list[Check]:
