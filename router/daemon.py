@@ -319,12 +319,14 @@ class Router:
             "--no-flow-cache is set" if self._settings.no_flow_cache else self._router_only()
         )
         vxlan_port = self._esp_manager.vxlan_port
+        cache = FlowCache(self._fast, layout.bridge, layout.port, vxlan_port, off_reason)
+        cache.set_per_packet(self._table.per_packet)
         return Running(
             self._settings,
             layout=layout,
             port=port,
             fast=self._fast,
-            flow_cache=FlowCache(self._fast, layout.bridge, layout.port, vxlan_port, off_reason),
+            flow_cache=cache,
             datapath=self._datapath,
             udp=self._udp,
             box=self._box,
@@ -462,6 +464,8 @@ class Router:
             self._link.emit(NeedSnapshot(self._table.seq, message.seq))
         else:
             self._state.apply(message)
+        if self._running is not None:
+            self._running.flow_cache.set_per_packet(self._table.per_packet)
 
     def _report(self, request: ReportRequest) -> RouterReport:
         macs, total = mac_reports(self._datapath, self._table, request.macs_max)

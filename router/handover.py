@@ -184,6 +184,7 @@ def handover_data(
         revoked=table.revoked,
         mixed=table.flags.is_mixed,
         underlay_mtu=table.flags.underlay_mtu,
+        per_packet=table.per_packet,
     )
     macs = tuple((mac, names[peer]) for mac, peer, _ in entries if peer in names)
     floods = FloodTable(datapath).save_recent()

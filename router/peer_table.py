@@ -34,7 +34,14 @@ from weftnet.base.errors import CryptoError, RemoteProtocolError
 from weftnet.base.ip import RECURSIVE_ROUTE, Family
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
-from weftnet.contract.ipc import ConnectionSpec, PeerSpec, Snapshot, SnapshotDelta
+from weftnet.contract.ipc import (
+    NOT_READ,
+    ConnectionSpec,
+    PeerSpec,
+    PerPacketReasons,
+    Snapshot,
+    SnapshotDelta,
+)
 from weftnet.crypto.ciphers import Cipher
 from weftnet.crypto.sealed import Progress, resume, set_key
 from weftnet.native import lib
@@ -147,6 +154,8 @@ class PeerTable:
         #: The peers that are shut out. They are removed from each state before it is applied, even
         #: if their connection is retained or their route is held.
         self.revoked: frozenset[bytes] = frozenset()
+        #: Control's last reasons why the flow cache must be off.
+        self.per_packet: PerPacketReasons = NOT_READ
         #: The peers to which we have a direct path. They keep their index even while they are
         #: missing from the desired state.
         self.pinned: dict[bytes, PeerSpec] = {}
@@ -281,6 +290,7 @@ class PeerTable:
                     self.retention.limit(name)
         if update.revoked is not None:
             self.revoked = update.revoked - {self._desired.name}
+        self.per_packet = update.per_packet or self.per_packet
         self.seq = update.seq
         return list(map(self._without_revoked, states))
 

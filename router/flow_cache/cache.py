@@ -7,7 +7,8 @@ has no flows and the devices stay unchanged, no task wakes up.
 
 A *per-packet rule* of the host's packet filter, such as ``limit``, must see every packet of a flow.
 Such a rule for IPv4 turns the cache off. Such a rule for IPv6 excludes only IPv6 flows and the
-neighbours that are reached over IPv6. The IPv6 rules are checked only while there are any of these.
+neighbours that are reached over IPv6. Control reads the rules, and sends the reasons
+(:mod:`weftnet.host.firewall.per_packet_watch`). Until it has done so, nothing is cached.
 
 Ref: native/bpf/flows.bpf.c; docs/design/flow-cache.md.
 """
@@ -30,10 +31,9 @@ from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Trigger
-from weftnet.contract.ipc import FlowCacheReport
+from weftnet.contract.ipc import NOT_READ, FlowCacheReport, PerPacketReasons
 from weftnet.linux.event_socket import EventSocket
 from weftnet.linux.packet_filter.established import EstablishedFlows, family_of, is_accounting
-from weftnet.linux.packet_filter.per_packet.watch import PerPacketRules
 from weftnet.linux.xfrm import Direction
 from weftnet.native.fast import FastMaps
 from weftnet.native.flows import FlowMaps
@@ -78,6 +78,7 @@ class FlowCache:
         self._vxlan_port = vxlan_port
         self._off = reason
         self._failure = ""
+        self._per_packet: PerPacketReasons = NOT_READ
         self._active: _Active | None = None
         self._running = anyio.CancelScope()
         fast.opened.connect(self._restart)
@@ -87,9 +88,18 @@ class FlowCache:
         """Why the cache is off; "" if it is on."""
         if self._active is None:
             return self._off or self._failure or "the router is starting"
-        if reason := self._active.rules.reason or self._active.devices.obstacle:
+        if reason := self._per_packet[0] or self._active.devices.obstacle:
             return reason
         return "conntrack counts each packet (nf_conntrack_acct)" if is_accounting() else ""
+
+    def set_per_packet(self, reasons: PerPacketReasons) -> None:
+        """Stop caching the flows that the host's rules forbid, and resume with all others."""
+        if reasons != self._per_packet:
+            self._per_packet = reasons
+            if self._active is not None:
+                state = "off" if reasons[0] else "off for IPv6" if reasons[1] else "on"
+                log.info("flow cache %s", state, extra=kv(reason=reasons[0] or reasons[1]))
+                self._active.set_per_packet(reasons)
 
     async def run(self) -> None:
         """Cache flows until cancelled. The kernel then keeps forwarding them until :meth:`close`.
@@ -103,7 +113,8 @@ class FlowCache:
         while True:
             try:
                 with anyio.CancelScope() as self._running:
-                    await (await self._open()).run()
+                    active = await self._open()
+                    await active.run(self._per_packet)
             except Exception as err:
                 self._failure = str(first_error(err))
                 await self._close_active()
@@ -162,7 +173,7 @@ class FlowCache:
         maps, devices = self._active.maps, self._active.devices
         delivered = {name: maps.delivered_bytes(at) for name, at in devices.hooked_ports.items()}
         flows, refused = len(self._active.flows), dict(devices.refused_ports)
-        no_ipv6 = self._active.ipv6_rules.reason
+        no_ipv6 = self._per_packet[1]
         return FlowCacheReport(self.reason, flows, maps.packets, refused, delivered, no_ipv6)
 
     def off_reason_for(self, name: bytes, *, is_fast: bool) -> str:
@@ -188,59 +199,42 @@ class _Active:
     ) -> None:
         self.maps = maps
         self.devices = Devices(maps, bridge, port, vxlan_port)
-        self.rules = PerPacketRules(bridge, vxlan_port, Family.IPV4, self._rules_changed)
-        self.ipv6_rules = PerPacketRules(bridge, vxlan_port, Family.IPV6, self._ipv6_rules_changed)
+        self._per_packet: PerPacketReasons = NOT_READ
         self._fast = fast
         self._conntrack = EstablishedFlows()
         self.flows = Flows(maps, self._conntrack)
         self._changes = Changes(everything=True)
         self._polled_at = -math.inf
         self._changed = Trigger()
-        self._has_ipv6_neighbour = False
 
     def refusal(self, family: Family) -> str:
         """Return why flows and neighbours of an IP family are not cached; "" if they are."""
-        return self.rules.reason or (self.ipv6_rules.reason if family is Family.IPV6 else "")
+        return self._per_packet[0] or (self._per_packet[1] if family is Family.IPV6 else "")
 
-    async def run(self) -> None:
+    async def run(self, per_packet: PerPacketReasons) -> None:
         admitted = Trigger()
         self._fast.subscribe(self._neighbours_changed)
-        self.maps.run(on=True)
+        self.set_per_packet(per_packet)
         with EventSocket(socket.NETLINK_ROUTE, GROUPS) as events:
             async with anyio.create_task_group() as tasks:
-                tasks.start_soon(self.rules.run)
-                tasks.start_soon(self.ipv6_rules.run)
                 tasks.start_soon(self._watch, events)
                 tasks.start_soon(self._reconcile, events)
                 tasks.start_soon(self._admit, admitted)
                 tasks.start_soon(self._expire, admitted)
 
     def close(self, *, to_successor: bool) -> None:
-        self._stop()
+        self.maps.run(on=False)
+        for key in self.flows.snapshot():
+            self.flows.release(key)
         self._conntrack.close()
         try:
             self.devices.detach_all(to_successor=to_successor)
         except PlatformError as err:
             log.warning("tc filters not removed", extra=kv(err=str(err)))
 
-    def _stop(self) -> None:
-        self.maps.run(on=False)
-        for key in self.flows.snapshot():
-            self.flows.release(key)
-
-    def _rules_changed(self) -> None:
-        if self.rules.reason:
-            log.info("flow cache off", extra=kv(reason=self.rules.reason))
-            self._stop()
-        else:
-            log.info("flow cache on")
-            self.maps.run(on=True)
-
-    def _ipv6_rules_changed(self) -> None:
-        if reason := self.ipv6_rules.reason:
-            log.info("flow cache off for IPv6", extra=kv(reason=reason))
-        else:
-            log.info("flow cache on for IPv6")
+    def set_per_packet(self, reasons: PerPacketReasons) -> None:
+        self._per_packet = reasons
+        self.maps.run(on=not reasons[0])
         for key in self.flows.snapshot():
             if self.refusal(family_of(key)):
                 self.flows.release(key)
@@ -253,17 +247,10 @@ class _Active:
     def _list_neighbours(self) -> dict[int, Direction]:
         """Return the neighbours whose flows may be cached, by peer index."""
         links = dict(self._fast.unencrypted_links.values())
-        by_ipv6 = {peer for peer, each in links.items() if Family.of(each.target) is Family.IPV6}
-        self._has_ipv6_neighbour = bool(by_ipv6)
-        self._watch_rules()
-        left_out = by_ipv6 if self.ipv6_rules.reason else ()
-        return {peer: each for peer, each in links.items() if peer not in left_out}
-
-    def _watch_rules(self) -> None:
-        """Poll the packet filter's rules of each IP family only while they affect cached flows."""
-        has_ipv6 = self._has_ipv6_neighbour or self.flows.per_family[Family.IPV6] > 0
-        self.rules.set_active(bool(self.flows))
-        self.ipv6_rules.set_active(bool(self.flows) and has_ipv6)
+        # While the whole cache is off, the uplinks keep their programs, which are stopped.
+        if self._per_packet[1] and not self._per_packet[0]:
+            return {at: each for at, each in links.items() if Family.of(each.target) is Family.IPV4}
+        return links
 
     async def _watch(self, events: EventSocket) -> None:
         def read(events: EventSocket) -> bool:
@@ -305,14 +292,10 @@ class _Active:
         while True:
             await anyio.wait_readable(self.maps.reports_fd)
             reports = self.maps.take_reports(_BATCH)
-            await self.rules.check()
-            if self._has_ipv6_neighbour or Family.IPV6 in map(family_of, reports):
-                await self.ipv6_rules.check()
             was_empty = not self.flows
             for key, port in reports.items():
                 if not self.refusal(family_of(key)):
                     self.flows.admit(key, port)
-            self._watch_rules()
             if was_empty and self.flows:
                 admitted.set()
                 self._polled_at = -math.inf
@@ -321,7 +304,6 @@ class _Active:
 
     async def _expire(self, admitted: Trigger) -> None:
         while True:
-            self._watch_rules()
             if not self.flows and not self.flows.has_dormant:
                 await admitted.wait()
             await anyio.sleep(_EXPIRE_S)

@@ -21,13 +21,11 @@ from typing import Final
 
 import msgspec
 
-from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.linux.packet_filter.established import (
     Entry,
     EstablishedFlows,
     TcpState,
-    family_of,
     is_tcp,
     ports_of,
     tcp_timeout_s,
@@ -66,7 +64,7 @@ class _Flow(msgspec.Struct):
 class Flows:
     """The flows in the kernel's map, by the key of their original direction.
 
-    ``len()`` and :attr:`per_family` count only the cached flows, not the dormant connections.
+    ``len()`` counts only the cached flows, not the dormant connections.
     """
 
     def __init__(self, maps: FlowMaps, conntrack: EstablishedFlows) -> None:
@@ -75,7 +73,6 @@ class Flows:
         self._cached: dict[bytes, _Flow] = {}
         self._dormant = OrderedDict[bytes, _Flow]()
         self._per_port = Counter[int]()
-        self.per_family = Counter[Family]()
         #: Why conntrack did not know the last reported flow; "" if it knew the flow.
         self.untracked = ""
 
@@ -122,7 +119,6 @@ class Flows:
         if self._maps.add(key, entry.reply):
             self._cached[key] = _Flow(entry.reply, port)
             self._per_port[port] += 1
-            self.per_family[family_of(key)] += 1
 
     def _is_admissible(self, entry: Entry, port: int) -> bool:
         key = entry.original
@@ -205,7 +201,6 @@ class Flows:
 
     def _uncount(self, key: bytes) -> None:
         port = self._cached.pop(key).port
-        self.per_family[family_of(key)] -= 1
         self._per_port[port] -= 1
         if not self._per_port[port]:
             del self._per_port[port]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 import json
 import re
 import subprocess
@@ -25,6 +26,7 @@ def in_netns(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
 
     # pytest must not take it for a coroutine function
     del run.__wrapped__  # type: ignore[attr-defined]
+    run.__signature__ = inspect.signature(test)  # type: ignore[attr-defined]
     return run
 
 

@@ -30,6 +30,16 @@ def router() -> TableWithDatapath:
 # ---- snapshots ----
 
 
+def test_per_packet_reasons_last_until_control_has_others(router: TableWithDatapath) -> None:
+    assert all(router.table.per_packet)  # The snapshot lacks the field, as one of 0.6.0 does.
+    router.delta(per_packet=("", "a limit"))
+    router.delta()
+    router.snapshot(per_packet=None)
+    assert router.table.per_packet == ("", "a limit")
+    router.snapshot(per_packet=("", ""))
+    assert router.table.per_packet == ("", "")
+
+
 def test_a_snapshot_is_applied(router: TableWithDatapath) -> None:
     assert (router.table.name, router.table.nick, router.table.seq) == (US, "us", 7)
     assert router.send(BROADCAST) == [(P1, P1), (P2, P2)]

@@ -32,6 +32,10 @@ _HEADER: Final = struct.Struct("!I")
 
 #: A peer name or a MAC address, which a message holds as 6 bytes.
 NameBytes = bytes
+#: Why the flow cache must leave out all flows, and why it must leave out IPv6. Each reason names a
+#: rule of the host's packet filter that has to see every packet, and is "" if there is none.
+PerPacketReasons = tuple[str, str]
+NOT_READ: Final = ("the packet filter has not been read yet",) * 2
 _Uint32 = Annotated[int, msgspec.Meta(ge=0, le=0xFFFFFFFF)]
 
 
@@ -213,6 +217,8 @@ class Snapshot(msgspec.Struct, frozen=True, tag="snapshot"):
     - ``mixed``: the network has host keys, but also has peers without encryption.
     - ``underlay_mtu``: the MTU towards the other hosts, less 20 bytes if they are reached by IPv6.
       0 if control does not know it.
+    - ``per_packet``: None until a new control has read the host's rules. The router then keeps the
+      reasons that it has.
     """
 
     seq: int
@@ -233,14 +239,15 @@ class Snapshot(msgspec.Struct, frozen=True, tag="snapshot"):
     revoked: frozenset[NameBytes] = frozenset()
     mixed: bool = False
     underlay_mtu: int = 0
+    per_packet: PerPacketReasons | None = NOT_READ
 
 
 class SnapshotDelta(msgspec.Struct, frozen=True, tag="delta"):
     """A change from state ``seq - 1`` to state ``seq``, which the router applies atomically.
 
     Each peer and connection is added, or replaces the one with the same name. ``unicast``,
-    ``broadcast`` and ``revoked`` each replace their whole table, unless they are None. ``cut`` has
-    the same meaning as in a :class:`Snapshot`.
+    ``broadcast``, ``revoked`` and ``per_packet`` each replace their whole value, unless they are
+    None. ``cut`` has the same meaning as in a :class:`Snapshot`.
     """
 
     seq: int
@@ -252,6 +259,7 @@ class SnapshotDelta(msgspec.Struct, frozen=True, tag="delta"):
     unicast: tuple[UnicastRoute, ...] | None = None
     broadcast: tuple[BroadcastRoute, ...] | None = None
     revoked: frozenset[NameBytes] | None = None
+    per_packet: PerPacketReasons | None = None
 
 
 class PathCandidate(msgspec.Struct, frozen=True, tag=False):

@@ -55,6 +55,7 @@ from weftnet.containers.recovery import Recovered
 from weftnet.containers.service import ContainerService, find_containers, gateway_use
 from weftnet.contract.ipc import OpenPath, PathRefused, RouterReport, Snapshot
 from weftnet.contract.networks import NETWORKS_COPY
+from weftnet.contract.overlays import VXLAN_PORT_STEP
 from weftnet.contract.warnings import NodeWarning
 from weftnet.control.floods import FloodService
 from weftnet.control.membership.mesh_service import MeshService
@@ -68,6 +69,7 @@ from weftnet.control.settings_check import SettingsCheck
 from weftnet.control.subsystems import Subsystems
 from weftnet.host.addresses.environment import Use
 from weftnet.host.files import HostFiles
+from weftnet.host.firewall.per_packet_watch import PerPacketWatch
 from weftnet.host.overlap import check_subnet, parse_allowed
 from weftnet.host.range_watch import RangeWatch
 from weftnet.host.service import HostService, make_host, ring_addresses_on_bridge
@@ -349,6 +351,8 @@ class Control:
         plane.snapshot_changed.connect(lambda _: list_routers())
         if plane.paths is not None:
             plane.paths.other_ports_changed.connect(list_routers)
+        rules = PerPacketWatch(options.bridge, options.port + VXLAN_PORT_STEP, plane.set_per_packet)
+        self._add_task(Stage.HOST, ControlPart(rules.run))
         self._add_task(Stage.HOST, ControlPart(host.run, awaited=True))
         return host
 

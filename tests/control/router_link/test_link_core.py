@@ -83,6 +83,13 @@ def test_deltas_are_numbered_without_a_gap() -> None:
     assert core.replace(core.snapshot) == []
 
 
+def test_per_packet_reasons_are_sent_only_when_they_change() -> None:
+    core, _ = _connected()
+    state = Snapshot(1, b"oneof6", "us", per_packet=("", "a limit"))
+    assert _sent(core.replace(state)) == [SnapshotDelta(2, per_packet=("", "a limit"))]
+    assert core.replace(state) == []
+
+
 def test_changes_for_a_slow_router_are_merged_into_one() -> None:
     names = [bytes([0, 0, 0, 0, 0, n]) for n in range(5)]
 

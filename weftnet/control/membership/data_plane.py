@@ -25,6 +25,7 @@ from weftnet.contract.ipc import (
     PathAddress,
     PathRefused,
     PathWanted,
+    PerPacketReasons,
     Snapshot,
 )
 from weftnet.contract.overlays import TCP
@@ -105,6 +106,11 @@ class DataPlane:
     def set_underlay_mtu(self, mtu: int) -> None:
         """Set the MTU from which the router derives the bridge's; 0 lets the router guess it."""
         self._links.underlay_mtu = mtu
+        self._dirty.set()
+
+    def set_per_packet(self, reasons: PerPacketReasons) -> None:
+        """Set the reasons why the host's rules forbid the router to cache flows."""
+        self._links.per_packet = reasons
         self._dirty.set()
 
     def passwords_changed(self) -> None:

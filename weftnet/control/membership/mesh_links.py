@@ -35,6 +35,7 @@ from weftnet.contract.ipc import (
     OverlayMessage,
     PathGrant,
     PeerSpec,
+    PerPacketReasons,
     RemoteAddress,
     Snapshot,
     UnicastRoute,
@@ -181,6 +182,7 @@ class MeshLinks:
         #: True while the router may still use the state from the previous control process.
         self.young = True
         self.underlay_mtu = 0
+        self.per_packet: PerPacketReasons | None = None
         self._unicast: dict[PeerName, PeerName] = {}
         self._broadcast: dict[PeerName, frozenset[PeerName]] = {}
         self._last_resorts: set[PeerName] = set()
@@ -445,6 +447,7 @@ class MeshLinks:
             revoked=self._revoked,
             mixed=mesh.may_encrypt and not mesh.must_encrypt,
             underlay_mtu=self.underlay_mtu,
+            per_packet=self.per_packet,
         )
 
     def _topology(self) -> _Topology:

@@ -395,5 +395,6 @@ def diff(old: Snapshot, new: Snapshot) -> SnapshotDelta | None:
         unicast=None if old.unicast == new.unicast else new.unicast,
         broadcast=None if old.broadcast == new.broadcast else new.broadcast,
         revoked=None if old.revoked == new.revoked else new.revoked,
+        per_packet=None if old.per_packet == new.per_packet else new.per_packet,
     )
     return None if delta == SnapshotDelta(seq=delta.seq) else delta

@@ -63,10 +63,9 @@ class Chain(msgspec.Struct, frozen=True, order=True):
     name: str
     hook: str = FORWARD
     is_legacy: bool = False
-    #: The interfaces of a chain at the hook ingress.
-    devices: tuple[str, ...] = ()
     #: True if the chain runs before the node has marked the connections to Docker's ports.
     is_early: bool = False
+    is_before_conntrack: bool = False
 
     @property
     def ip_families(self) -> list[Family]:
@@ -116,13 +115,12 @@ def third_party_chains(
             chain["table"],
             chain["name"],
             chain["hook"],
-            devices=tuple(chain.get("dev", "").split()),
             is_early=int(chain.get("prio", 0)) <= GUARD_PRIORITY,
         )
         for each in listing
         if (chain := each.get("chain")) is not None
         and chain.get("type", "filter") in types
-        and chain["family"] in (*_NEEDED, "netdev")
+        and chain["family"] in _NEEDED
         and chain.get("hook") in (_HOOKS if chain["family"] == BRIDGE else hooks)
         and chain["table"] not in (table_name(DEFAULT_BRIDGE), POLICY_TABLE, _KUBE_TABLE)
         and not chain["table"].startswith(table_name(""))

@@ -86,9 +86,25 @@ async def read_table(chains: Sequence[Chain]) -> Editor:
                 return _IptablesNft(tool, chain, table)
         except NftError as err:
             log.debug("iptables cannot read the table, nft does", extra=kv(err=str(err)))
+    return _Nft(chain, await _list_by_nft(chain))
+
+
+async def read_exactly(chains: Sequence[Chain]) -> Table:
+    """Read a table like :func:`read_table`, but with nft if iptables would list a rule wrongly.
+
+    iptables-nft silently leaves out some expressions of the rules that nft has added to its tables.
+    """
+    chain, table = chains[0], (await read_table(chains)).table
+    if chain.is_legacy or table.listed_by_nft:
+        return table
+    rules = await nft.list_rules(chain.family, chain.table)
+    return await _list_by_nft(chain) if any(each.needs_nft() for each in rules) else table
+
+
+async def _list_by_nft(chain: Chain) -> Table:
     listing = await nft.list_table(chain.family, chain.table, with_elements=False) or []
     rules = await nft.list_rules(chain.family, chain.table)
-    return _Nft(chain, await run_in_thread(nft_table, listing, rules))
+    return await run_in_thread(nft_table, listing, rules)
 
 
 async def _list(tool: str, chain: Chain, *only: str) -> Table:

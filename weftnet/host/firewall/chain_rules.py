@@ -3,6 +3,7 @@
 nft lists rules as JSON, and iptables and ebtables list them as command-line arguments. In the
 common form, a rule is a set of conditions and a verdict. A condition that the parser does not
 understand is kept, with an empty key, so that its rule is never mistaken for an unconditional one.
+Likewise, a rule names each of its statements that is not known to be stateless.
 
 Ref: ``man 5 libnftables-json``, iptables(8), ebtables-legacy(8).
 """
@@ -16,10 +17,11 @@ from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from weftnet.base.ip import Family
 from weftnet.host.firewall.expressions import NOT_DNATED, PACKET_MARK, match, meta, payload
+from weftnet.host.firewall.stateless import EXPRESSIONS, EXTENSIONS, per_packet_names
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import split_lines, split_words
 from weftnet.linux.packet_filter.nft_chains import KernelRule
@@ -36,12 +38,12 @@ TRANSPORT: Final = "transport"
 STATE: Final = "state"
 #: Keys of the simpler conditions in ``Condition.parts``, which are called *parts* below. These keys
 #: are for a transport protocol by its name, and for ports as ``PORT``, ``FIRST-LAST`` or ``@SET``.
-L4_PROTOCOL, SOURCE_PORT, DESTINATION_PORT = "l4proto", "sport", "dport"
+L4_PROTOCOL, DESTINATION_PORT = "l4proto", "dport"
 #: Key of the part for TCP flags. Its values are the mask and the flags that must be set within it.
 FLAGS: Final = "flags"
-#: Keys of parts: the mark of packet or connection, the type of the destination address (``local``,
-#: ``multicast``), and the type of the frame (``host``, ``broadcast``).
-MARK, ADDRESS_TYPE, FRAME_TYPE = "mark", "addrtype", "pkttype"
+#: Keys of parts: the type of the frame (``host``, ``broadcast``), and whether the packet is a
+#: fragment or has an IPv6 extension header (``yes``).
+FRAME_TYPE, EXTRA_HEADER = "pkttype", "exthdr"
 
 ACCEPT, DROP, REJECT, RETURN, JUMP, GOTO = "accept", "drop", "reject", "return", "jump", "goto"
 #: Pseudo-verdicts. LOG means that the rule only logs or counts. UNKNOWN means that the rule's
@@ -61,12 +63,10 @@ _L4_HEADERS: Final = ("tcp", "udp", "udplite", "sctp", "dccp", "icmp", "icmpv6",
 _PARTS: Final = {
     "--dport": DESTINATION_PORT,
     "--dports": DESTINATION_PORT,
-    "--sport": SOURCE_PORT,
-    "--sports": SOURCE_PORT,
-    "--mark": MARK,
-    "--dst-type": ADDRESS_TYPE,
     "--pkt-type": FRAME_TYPE,
 }
+#: The options of stateless modules whose results differ among the packets of a flow.
+_VARYING_OPTIONS: Final = ("--tcp-option", "--packets-", "--bytes-")
 _SPELLINGS: Final = {
     IN: ("-i",),
     OUT: ("-o",),
@@ -92,7 +92,7 @@ _MODULES: Final = frozenset(
     {"comment", "conntrack", "icmp", "icmp6", "iprange", "multiport", "sctp", "state", "tcp", "udp"}
     | {"addrtype", "connmark", "mark", "pkttype", "set"}
 )
-_BUILT_IN: Final = ("PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
+BUILT_IN: Final = ("BROUTING", "PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING")
 _HEAD: Final = re.compile(r"(?:-[PN]|Bridge chain:) (\S+?),?(?: (?:.* )?(\S+))?$")
 _LINE: Final = re.compile(r"(?:-A (\S+) ?)?((?:(-[sd]) ([\d.:a-f/]+) )?(.*))", re.DOTALL)
 
@@ -101,8 +101,8 @@ class Condition(msgspec.Struct, frozen=True, gc=False):
     """A condition that the packet's property ``key`` has one of ``values``, or none if ``negated``.
 
     A ``*`` at the end of a name matches any text. ``key`` is "" if the condition cannot be
-    evaluated for a whole flow of container traffic. It may still be possible to evaluate it for one
-    specific packet. ``parts`` then lists simpler conditions, all of which must be true.
+    evaluated for a whole flow of container traffic. It may still be possible to evaluate it for a
+    narrower class of packets. ``parts`` then lists simpler conditions, all of which must be true.
     """
 
     key: str = ""
@@ -119,7 +119,7 @@ def condition(key: str, value: str, *, negated: bool = False) -> Condition:
 #: Conditions that the node adds to its accept rules on a host with Docker, to exclude published
 #: ports. A new connection to such a port has DNAT, and a packet mark that the node's own table has
 #: set. So it meets neither condition.
-UNMARKED: Final = Condition(values=("unmarked",), parts=(condition(MARK, "0"),))
+UNMARKED: Final = Condition(values=("unmarked",))
 UNTRANSLATED: Final = condition(STATE, "dnat", negated=True)
 #: The two conditions as iptables and nft write them.
 _WORDS: Final = {UNMARKED: "-m mark --mark 0x0 ", UNTRANSLATED: "-m conntrack ! --ctstate DNAT "}
@@ -127,6 +127,9 @@ _STATEMENTS: Final = {UNMARKED: match(PACKET_MARK, 0), UNTRANSLATED: NOT_DNATED}
 #: The form in which nft may list UNTRANSLATED: ``ct status ! dnat``.
 _NO_DNAT_FLAG: Final = match({"ct": {"key": "status"}}, "dnat", "!")
 _TCP_FLAGS: Final = payload("tcp", "flags")
+_HAS_EXTRA_HEADER: Final = condition(EXTRA_HEADER, "yes")
+#: The name of a statement, and the conditions of its rule that a packet must meet to reach it.
+Statement = tuple[str, tuple[Condition, ...]]
 
 
 class Rule(msgspec.Struct, frozen=True, gc=False):
@@ -135,6 +138,7 @@ class Rule(msgspec.Struct, frozen=True, gc=False):
     ``verdict`` is "" if the rule changes a packet and evaluation continues. ``target`` is the chain
     of a jump or goto. ``handle`` is nft's handle, or the rule's number in another tool's listing.
     ``listed`` is the rule as it was listed: nft's statements, or the other tool's arguments.
+    ``per_packet`` has the statements that are not in :mod:`weftnet.host.firewall.stateless`.
     """
 
     conditions: tuple[Condition, ...]
@@ -144,18 +148,12 @@ class Rule(msgspec.Struct, frozen=True, gc=False):
     chain: str = ""
     handle: int = 0
     listed: Any = ""
+    per_packet: tuple[Statement, ...] = ()
 
     @property
     def refuses(self) -> bool:
         """True if the rule drops or rejects the packets that match it."""
         return self.verdict in REFUSALS
-
-    @property
-    def alters(self) -> bool:
-        """True if the rule may set a mark or exempt from conntrack, whatever its verdict is."""
-        statements = self.listed if isinstance(self.listed, list) else ()
-        is_named = any("mangle" in each or "notrack" in each for each in statements)
-        return is_named or self.verdict in ("", UNKNOWN)
 
     def __str__(self) -> str:
         return "".join(each if each.isprintable() else "?" for each in _text(self.listed)).strip()
@@ -203,9 +201,11 @@ def nft_table(listing: nft.Listing, kernel: Iterable[KernelRule] | None = None) 
 
 
 def _completed(rules: list[Rule], kernel: KernelRule) -> Iterator[Rule]:
-    if not rules:
-        yield Rule((Condition(),), UNKNOWN, chain=kernel.chain, handle=kernel.handle)
-    for rule in rules:
+    unlisted = Rule((Condition(),), UNKNOWN, "", "", kernel.chain, kernel.handle, "", (("?", ()),))
+    for listed in rules or [unlisted]:
+        omitted = kernel.names() - EXPRESSIONS - {name for name, _ in listed.per_packet}
+        more = ((name, ()) for name in sorted(omitted))
+        rule = replace(listed, per_packet=(*listed.per_packet, *more)) if omitted else listed
         if not rule.conditions and not kernel.is_unconditional():
             verdict = UNKNOWN if rule.verdict == LOG else rule.verdict
             yield replace(rule, conditions=(Condition(),), verdict=verdict)
@@ -217,6 +217,7 @@ def _completed(rules: list[Rule], kernel: KernelRule) -> Iterator[Rule]:
 
 def _nft_rules(rule: dict[str, Any]) -> list[Rule]:
     conditions: list[Condition] = []
+    per_packet: list[Statement] = []
     outcomes = [Rule((), LOG)]
     for statement in rule["expr"]:
         match statement:
@@ -224,11 +225,14 @@ def _nft_rules(rule: dict[str, Any]) -> list[Rule]:
                 conditions.append(UNMARKED)
             case _ if statement in (NOT_DNATED, _NO_DNAT_FLAG):
                 conditions.append(UNTRANSLATED)
+            # These operators test whether any of the flags is set, or none.
+            case {"match": {"op": "in" | "!" as op, "left": left, "right": flags}} if (
+                left == _TCP_FLAGS
+            ):
+                conditions.append(_nft_condition({"&": [left, flags]}, [], negated=op == "in"))
             case {"match": {"op": "==" | "!=" | "in" as op, "left": left, "right": right}}:
-                if op == "in" and left == _TCP_FLAGS:  # any of them is set
-                    left, right, op = {"&": [left, right]}, [], "!="
                 conditions.append(_nft_condition(left, right, negated=op == "!="))
-            case {"counter": _} | {"log": _} | {"xt": {"type": "match", "name": "comment"}}:
+            case {"counter": _} | {"log": _} | {"xt": {"name": "comment" | "log" | "nflog"}}:
                 pass
             case {"match": _} | {"limit": _} | {"xt": {"type": "match"}}:
                 conditions.append(Condition())
@@ -248,11 +252,19 @@ def _nft_rules(rule: dict[str, Any]) -> list[Rule]:
             case _:
                 outcomes = [Rule((), *_nft_verdict(statement))]
                 conditions += [Condition()] if outcomes[0].verdict == UNKNOWN else []
-    origin = (rule.get("comment", ""), rule["chain"], rule["handle"], rule["expr"])
+        steady = "tcp flags" if conditions and _ignores_push(conditions[-1]) else None
+        names = per_packet_names(statement)
+        per_packet += ((name, tuple(conditions)) for name in names if name != steady)
+    rest = (rule.get("comment", ""), rule["chain"], rule["handle"], rule["expr"], tuple(per_packet))
     return [
-        Rule((*conditions, *outcome.conditions), outcome.verdict, outcome.target, *origin)
+        Rule((*conditions, *outcome.conditions), outcome.verdict, outcome.target, *rest)
         for outcome in outcomes
     ]
+
+
+def _ignores_push(flags: Condition) -> bool:
+    """Return whether a condition tests TCP flags without PSH, which alone varies in a flow."""
+    return any(each.key == FLAGS and "psh" not in each.values[0] for each in flags.parts)
 
 
 def _nft_element(key: Any, element: Any) -> Rule:
@@ -274,8 +286,8 @@ def _nft_verdict(statement: Any) -> tuple[str, str]:
 
 
 def _nft_condition(left: Any, right: Any, *, negated: bool) -> Condition:
-    key = ""
-    right = right.get("set", right) if isinstance(right, dict) else right
+    key, is_set = "", isinstance(right, dict) and "set" in right
+    right = right["set"] if is_set else right
     values = [_text(each) for each in (right if isinstance(right, list) else [right])]
     match left:
         case {"meta": {"key": str(name)}} if name in _INTERFACES:
@@ -295,41 +307,37 @@ def _nft_condition(left: Any, right: Any, *, negated: bool) -> Condition:
         ):
             key = TRANSPORT
     if key in ("", TRANSPORT):
-        return Condition(key, parts=tuple(_nft_parts(left, tuple(values), negated=negated)))
-    if any(one[:1] == "@" for one in values):
-        if key not in (SOURCE, DESTINATION):
-            return Condition()
-        in_set = Condition(key, tuple(values), negated)
-        return replace(in_set, parts=(condition(PROTOCOL, left["payload"]["protocol"]), in_set))
+        parts = _nft_parts(left, Condition("", tuple(values), negated), is_set=is_set)
+        return Condition(key, parts=parts)
+    if key not in (SOURCE, DESTINATION) and any(one[:1] == "@" for one in values):
+        return Condition()
     return Condition(key, tuple(_PROTOCOLS.get(each, each) for each in values), negated)
 
 
-def _nft_parts(left: Any, values: tuple[str, ...], *, negated: bool) -> Iterator[Condition]:
-    """Yield the parts of a match, with the protocols that it implies."""
-    protocols = Condition(L4_PROTOCOL, tuple(_L4_NUMBERS.get(one, one) for one in values), negated)
+def _nft_parts(left: Any, test: Condition, *, is_set: bool) -> tuple[Condition, ...]:
+    """Return the parts of a match, with the protocols that it implies. ``test`` has its values."""
+    names = tuple(_L4_NUMBERS.get(each, each) for each in test.values)
+    protocols = Condition(L4_PROTOCOL, names, test.negated)
+    parts: tuple[Condition, ...] = ()
     match left:
         case {"meta": {"key": "l4proto"}}:
-            yield protocols
-        case {"payload": {"protocol": "ip" | "ip6" as header, "field": "protocol" | "nexthdr"}}:
-            yield from (condition(PROTOCOL, header), protocols)
-        case {"payload": {"protocol": header, "field": name}} if header in (*_L4_HEADERS, "th"):
-            if header != "th":
-                yield condition(L4_PROTOCOL, header)
-            is_port = name in (SOURCE_PORT, DESTINATION_PORT)
-            yield Condition(name, values, negated) if is_port else Condition()
-        case {"&": [field, mask]} if field == _TCP_FLAGS:
-            yield condition(L4_PROTOCOL, "tcp")
-            yield Condition(FLAGS, (_text(mask), " ".join(values)), negated)
-        case {"meta": {"key": "mark"}} | {"ct": {"key": "mark"}}:
-            yield Condition(MARK, values, negated)
-        case {"&": [{"meta": {"key": "mark"}} | {"ct": {"key": "mark"}}, _]}:
-            yield Condition(MARK, values, negated)
-        case {"ct": {"key": "status"}} if values == ("dnat",):
-            yield Condition(STATE, values, negated)
-        case {"fib": {"result": "type", "flags": ["daddr"] | ["daddr", "iif"]}}:
-            yield Condition(ADDRESS_TYPE, values, negated)
+            parts = (protocols,)
         case {"meta": {"key": "pkttype"}}:
-            yield Condition(FRAME_TYPE, values, negated)
+            parts = (replace(test, key=FRAME_TYPE),)
+        case {"payload": {"protocol": "ip" | "ip6" as header, "field": name}}:
+            is_protocol = name in ("protocol", "nexthdr")
+            parts = condition(PROTOCOL, header), protocols if is_protocol else Condition()
+        case {"payload": {"protocol": header, "field": name}} if header in (*_L4_HEADERS, "th"):
+            parts = (replace(test, key=name) if name == DESTINATION_PORT else Condition(),)
+            parts += () if header == "th" else (condition(L4_PROTOCOL, header),)
+        case {"&": [field, mask]} if field == _TCP_FLAGS and not is_set:
+            flags = Condition(FLAGS, (_text(mask), " ".join(test.values)), test.negated)
+            parts = condition(L4_PROTOCOL, "tcp"), flags
+        case {"&": [{"payload": {"field": "frag-off"}}, 0x1FFF | 0x3FFF]}:
+            parts = (_HAS_EXTRA_HEADER, Condition()) if test.negated and names == ("0",) else ()
+        case {"exthdr": {"field": _}}:
+            parts = _HAS_EXTRA_HEADER, Condition()
+    return parts
 
 
 def _text(part: Any) -> str:
@@ -375,30 +383,34 @@ def listed_table(text: str) -> Table:
     for chain, found in lines:
         # the rules of a ban list differ only in their first address, so the rest is parsed once
         _, whole, option, address, arguments = found.groups()
-        conditions, verdict, target, comment = _parse_arguments(arguments)
+        conditions, verdict, target, comment, *_, per_packet = astuple(_parse_arguments(arguments))
         if option:
             conditions = (Condition(_OPTIONS[option], (address,)), *conditions)
         if target not in table.chains:
+            per_packet += ((target, conditions),) if target and target not in EXTENSIONS else ()
             verdict, target = _TARGETS.get(target, ""), ""
         rules = table.chains.setdefault(chain, [])
-        rules.append(Rule(conditions, verdict, target, comment, chain, len(rules) + 1, whole))
+        origin = (comment, chain, len(rules) + 1, whole)
+        rules.append(Rule(conditions, verdict, target, *origin, per_packet))
     for chain, policy in table.policies.items():
         # ebtables gives policies also to the user's chains
-        if policy in (ACCEPT, DROP) and chain not in _BUILT_IN:
+        if policy in (ACCEPT, DROP) and chain not in BUILT_IN:
             rules = table.chains[chain]
             rules.append(Rule((), policy, "", "", chain, len(rules) + 1, f"policy {policy}"))
     return table
 
 
 @lru_cache(maxsize=64)
-def _parse_arguments(text: str) -> tuple[tuple[Condition, ...], str, str, str]:
-    """Return conditions, jump or goto, target and comment."""
+def _parse_arguments(text: str) -> Rule:
+    """Return a rule whose verdict is a jump or goto to its target, which may be an extension."""
     conditions = [UNMARKED] if _WORDS[UNMARKED] in text else []
-    comment = ""
+    verdict, target, comment, module = JUMP, "", "", ""
+    per_packet: list[Statement] = []
     for option, values, negated in _options(split_words(text.replace(_WORDS[UNMARKED], ""))):
         value, key = values[0] if values else "", _OPTIONS.get(option, "")
         if option in ("-j", "-g"):  # the options of the target follow
-            return tuple(conditions), JUMP if option == "-j" else GOTO, value, comment
+            verdict, target = JUMP if option == "-j" else GOTO, value
+            break
         if option == "--comment":
             comment = value
         elif option == "-p" and value in ("IPv4", "IPv6", "ARP"):  # ebtables' use of -p
@@ -411,14 +423,23 @@ def _parse_arguments(text: str) -> tuple[tuple[Condition, ...], str, str, str]:
         # a module such as "socket" is a condition even without options
         elif (option != "-m" or value not in _MODULES) and not option.startswith("--log"):
             conditions.append(Condition(key, parts=_parts(option, values, negated=negated)))
-    return tuple(conditions), JUMP, "", comment
+        module = value if option == "-m" else module
+        # ebtables names no module, but its options begin with the module's name.
+        name = module or option[2:].partition("-")[0]
+        if option.startswith(_VARYING_OPTIONS) or (
+            option == "--tcp-flags" and not _ignores_push(conditions[-1])
+        ):
+            name = option[2:].replace("-", " ")
+        if name and name not in EXTENSIONS:
+            per_packet.append((name, tuple(conditions)))
+    return Rule(tuple(conditions), verdict, target, comment, per_packet=tuple(per_packet))
 
 
 def _parts(option: str, words: list[str], *, negated: bool) -> tuple[Condition, ...]:
-    """Return the parts of an option of iptables. The name of an ipset begins with ``@@``."""
+    """Return the parts of an option of iptables."""
     match option, words:
-        case "--match-set", [name, "src" | "dst" as end]:
-            key, values = SOURCE if end == "src" else DESTINATION, [f"@@{name}"]
+        case ("-f", []) | ("-m", ["dst" | "frag" | "hbh" | "rt"]) if not negated:
+            return _HAS_EXTRA_HEADER, Condition()
         case "--tcp-flags", [_, _]:
             key, values = FLAGS, [each.lower().replace(",", " ") for each in words]
         case "-p", [word]:

@@ -27,8 +27,8 @@ from weftnet.host.firewall.firewall import RECONCILE_S, Firewall
 from weftnet.host.firewall.flush_guard import FlushGuard
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.host.firewall.third_party import LEGACY_NAT, Backend, legacy_chains
+from weftnet.linux.packet_filter.iptables import table_size
 from weftnet.linux.packet_filter.nft_events import NftEvents
-from weftnet.linux.packet_filter.per_packet.legacy import table_size
 from weftnet.options.common import DEFAULT_BRIDGE
 
 log = logging.getLogger(__name__)
@@ -146,7 +146,7 @@ class FirewallKeeper:
                 elif any(map(firewall.is_affected, changes)):
                     self._schedule_repair(bridge, firewall.recheck_delay_s)
 
-    async def _poll_legacy(self, sizes: list[bytes]) -> None:
+    async def _poll_legacy(self, sizes: list[object]) -> None:
         while True:
             await anyio.sleep(_POLL_S)
             before, sizes = sizes, _legacy_sizes()
@@ -166,7 +166,7 @@ class FirewallKeeper:
             self._rescheduled.set()
 
 
-def _legacy_sizes() -> list[bytes]:
+def _legacy_sizes() -> list[object]:
     tables = {(each.family, each.table) for each in legacy_chains()}
     has_nat = [each.family.encode() for each in legacy_chains(LEGACY_NAT)]
     return [*(table_size(*each) for each in sorted(tables)), *has_nat]

@@ -1,14 +1,22 @@
-"""This module runs iptables and ebtables, legacy or on nf_tables, and splits their listings."""
+"""This module runs iptables and ebtables, legacy or on nf_tables, and splits their listings.
+
+Ref: Linux include/uapi/linux/netfilter_ipv4/ip_tables.h, netfilter_bridge/ebtables.h.
+"""
 
 from __future__ import annotations
 
+import ctypes
+import errno
 import re
 import shlex
 import shutil
+import socket
+import struct
 from pathlib import Path
 from typing import Final
 
 from weftnet.base.errors import NftError
+from weftnet.linux import uapi
 from weftnet.linux.packet_filter import nft
 
 _LEGACY_NAMES: Final = Path("/proc/thread-self/net")
@@ -20,6 +28,11 @@ TOOLS: Final = {"ip": "iptables", "ip6": "ip6tables", "bridge": "ebtables"}
 #: ebtables runs without them, because it would need a lock file that services usually cannot write.
 #: That is fairly safe, because the kernel refuses most ebtables changes to an outdated table.
 _WAIT: Final = ("-w", "5")
+#: ipt_getinfo and ebt_replace, of which the mask of hooks, the number of entries and their size
+#: are read. Both begin with the table's name.
+_IP_INFO: Final = struct.Struct("=32xI40xII")
+_BRIDGE_INFO: Final = struct.Struct(f"@32xIII0P{struct.calcsize('@6PIPP')}x")
+_libc: Final = ctypes.CDLL(None, use_errno=True)
 _WORD: Final = re.compile(r'"((?:[^"\\]|\\.)*)"|(\S+)')
 _ESCAPED: Final = re.compile(r"\\(.)")
 _LINE: Final = re.compile(r'(?:[^\n"]+|(?<= )"(?:[^"\\]|\\.){0,256}"(?!\S)|")+')
@@ -54,6 +67,26 @@ def legacy_tables(family: str = "ip", names: Path = _LEGACY_NAMES) -> frozenset[
         return frozenset((names / f"{family}_tables_names").read_text(encoding="ascii").split())
     except OSError:
         return frozenset()
+
+
+def table_size(family: str, name: str) -> int | None:
+    """Return the bytes of an existing legacy table: 0 if it has no rule, None after an error."""
+    is_ip, is_ipv6 = family != "bridge", family == "ip6"
+    layout = _IP_INFO if is_ip else _BRIDGE_INFO
+    info = ctypes.create_string_buffer(name.encode(), layout.size)
+    level = socket.IPPROTO_IPV6 if is_ipv6 else socket.IPPROTO_IP
+    option = uapi.IPT_SO_GET_INFO if is_ip else uapi.EBT_SO_GET_INFO
+    length = ctypes.byref(ctypes.c_uint(layout.size))
+    try:
+        with socket.socket(socket.AF_INET6 if is_ipv6 else socket.AF_INET, socket.SOCK_DGRAM) as to:
+            # Python's own getsockopt cannot pass the name.
+            if _libc.getsockopt(to.fileno(), level, option, info, length):
+                return 0 if ctypes.get_errno() == errno.ENOENT else None
+    except OSError:
+        return None
+    hooks, entries, size = layout.unpack(info)
+    # An empty table of iptables has an entry for each policy, and one that ends the table.
+    return int(size) if entries > (hooks.bit_count() + 1 if is_ip else 0) else 0
 
 
 def legacy_in_use(family: str = "ip") -> bool:

@@ -8,6 +8,7 @@ Ref: Linux include/uapi/linux/netfilter/nf_tables.h.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
@@ -27,6 +28,19 @@ from weftnet.linux.packet_filter.nft_events import FAMILIES, request_generation
 _GET_TABLE: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETTABLE
 _GET_CHAINS: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETCHAIN
 _GET_RULES: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETRULE
+_GET_SET: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETSET
+_GET_ELEMENTS: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETSETELEM
+#: The encoded names of the expressions in a set's elements that count packets to match them.
+_STATEFUL: Final = {each: attribute(uapi.NFTA_EXPR_NAME, each) for each in ("limit", "quota")}
+#: Finds a lookup in a set, or a load from the transport header at an offset that is not that of a
+#: port, an ICMP code or the TCP flags.
+_NEEDS_NFT: Final = re.compile(
+    re.escape(attribute(uapi.NFTA_EXPR_NAME, "lookup"))
+    + b"|"
+    + re.escape(attribute(uapi.NFTA_PAYLOAD_BASE, uapi.NFT_PAYLOAD_TRANSPORT_HEADER.to_bytes(4)))
+    + re.escape(attribute(uapi.NFTA_PAYLOAD_OFFSET, 0)[:4])
+    + rb"(?!\0\0\0[\0\1\2\x0d])"
+)
 #: The expressions that test no condition. "objref" may test one, but nft always shows that
 #: expression in its listing, so callers know about it already.
 _UNCONDITIONAL: Final = ("comment", "counter", "immediate", "log", "objref", "reject", "target")
@@ -79,10 +93,6 @@ def _decode(message: bytes) -> dict[str, str]:
             "hook": names.get(number, "ingress"),
             "prio": str(int.from_bytes(hook[uapi.NFTA_HOOK_PRIORITY], signed=True)),
         }
-        if uapi.NFTA_HOOK_DEVS in hook:
-            chain["dev"] = " ".join(
-                text_of(each) for _, each in each_attribute(hook[uapi.NFTA_HOOK_DEVS])
-            )
     return chain
 
 
@@ -96,6 +106,14 @@ class KernelRule(msgspec.Struct, frozen=True, gc=False):
     def is_unconditional(self) -> bool:
         """Return whether the rule is known to apply to all packets."""
         return all(name in _UNCONDITIONAL for name, _ in self._decode())
+
+    def names(self) -> set[str]:
+        """Return the names of the expressions and matches, also of those that it adds to a set."""
+        return {stateful_name(self.expressions), *(name for name, _ in self._decode())} - {""}
+
+    def needs_nft(self) -> bool:
+        """Return whether the rule has an expression that iptables-nft omits without an error."""
+        return _NEEDS_NFT.search(self.expressions) is not None
 
     def iptables_comment(self) -> str:
         """Return the text of the rule's iptables match "comment", or "" if it has none."""
@@ -127,6 +145,20 @@ def dump_rules(family: str, table: str, chain: str = "") -> list[KernelRule]:
             )
             for one in rules
         ]
+
+
+def stateful_name(data: bytes) -> str:
+    """Return "limit" or "quota" if netlink messages hold such an expression, and otherwise ""."""
+    return next((name for name, encoded in _STATEFUL.items() if encoded in data), "")
+
+
+def stateful_name_in_set(family: str, table: str, name: str) -> str:
+    """Return the :func:`stateful_name` of a set and its elements. Blocks, and may raise OSError."""
+    request = _address(family, table) + attribute(uapi.NFTA_SET_NAME, name)
+    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
+        return stateful_name(kernel.request(_GET_SET, request)) or max(
+            map(stateful_name, kernel.stream(_GET_ELEMENTS, request)), default=""
+        )
 
 
 def has_chain(family: str, table: str, chain: str) -> bool:

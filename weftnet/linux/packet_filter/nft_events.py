@@ -44,6 +44,7 @@ class TableChange(msgspec.Struct, frozen=True):
     ``message`` is an ``NFT_MSG_*`` number, and ``family`` is a value of ``FAMILIES``. ``chain`` is
     the chain of a changed rule, or "" for other changes. All changes of one transaction have the
     same ``generation``: the lower 16 bits of :func:`request_generation` after that transaction.
+    ``is_base`` is true if a base chain was created or changed.
     """
 
     message: int
@@ -51,6 +52,7 @@ class TableChange(msgspec.Struct, frozen=True):
     table: str
     chain: str = ""
     generation: int = 0
+    is_base: bool = False
 
     @property
     def structural(self) -> bool:
@@ -77,7 +79,8 @@ def decode_changes(data: bytes) -> Iterator[TableChange]:
             chain = text_of(found.get(uapi.NFTA_RULE_CHAIN, b"")) if is_rule else ""
             table = text_of(found.get(uapi.NFTA_TABLE_NAME, b""))
             generation = int.from_bytes(raw[_ATTRIBUTES_AT - 2 : _ATTRIBUTES_AT], "big")
-            yield TableChange(message, raw[HEADER.size], table, chain, generation)
+            is_base = message == uapi.NFT_MSG_NEWCHAIN and uapi.NFTA_CHAIN_HOOK in found
+            yield TableChange(message, raw[HEADER.size], table, chain, generation, is_base)
 
 
 def request_generation(kernel: NetlinkSocket) -> int:

@@ -6,22 +6,26 @@ from __future__ import annotations
 
 import shlex
 import shutil
-import socket
-import time
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from functools import partial
 from pathlib import Path
 
 import anyio
 import pytest
 
-from tests.host.netns_host import sh
-from tests.native.namespace import in_new_netns
+from tests.host.netns_host import in_netns, sh
+from tests.tree import ROOT
 from weftnet.base.ip import Family
-from weftnet.linux.packet_filter.per_packet import nftables, watch
-from weftnet.linux.packet_filter.per_packet.watch import PerPacketRules, Scanner
+from weftnet.contract.ipc import PerPacketReasons
+from weftnet.host.firewall import per_packet_watch
+from weftnet.host.firewall.chain_analysis import Chain
+from weftnet.host.firewall.chain_rules import listed_table
+from weftnet.host.firewall.per_packet import Traffic, search
+from weftnet.host.firewall.per_packet_watch import PerPacketWatch
+from weftnet.linux.packet_filter.nft_events import NftEvents
 
-VECTORS = Path(__file__).parents[1] / "vectors" / "packet-filters"
+VECTORS = Path(ROOT, "tests/vectors/packet-filters")
 BOTH_IPTABLES = pytest.mark.parametrize(
     "iptables",
     [
@@ -31,8 +35,21 @@ BOTH_IPTABLES = pytest.mark.parametrize(
 )
 
 
-def scanning(family: Family = Family.IPV4) -> closing[Scanner]:
-    return closing(Scanner("weave", 6784, family))
+@contextmanager
+def checking() -> Iterator[Callable[[], Awaitable[PerPacketReasons]]]:
+    with NftEvents() as events:
+        yield partial(PerPacketWatch("weave", 6784, print).check, events)
+
+
+@asynccontextmanager
+async def watching() -> AsyncIterator[Callable[[], Awaitable[PerPacketReasons]]]:
+    """Run the task, and yield a function that waits for what it publishes next."""
+    send, published = anyio.create_memory_object_stream[PerPacketReasons](9)
+    with send, published, anyio.fail_after(30):
+        async with anyio.create_task_group() as tasks:
+            tasks.start_soon(PerPacketWatch("weave", 6784, send.send_nowait).run)
+            yield published.receive
+            tasks.cancel_scope.cancel()
 
 
 def nft(text: str) -> None:
@@ -67,19 +84,26 @@ limit | input | udp dport { 53, 6700-6800 } limit rate 9/second drop
 limit | input | udp dport != { 53, 123 } limit rate 9/second drop
 limit | output | ct state new limit rate 9/second drop
 limit | prerouting priority raw | ct state established accept | tcp dport 1 limit rate 9/second drop
+limit | forward | ip daddr vmap @ways
+limit | forward | ip saddr { 10.0.0.1 limit rate 1/second, 10.0.0.2 } drop
+limit | forward | iifname vmap { "weave" comment "x" : jump limited }
+limit | forward | iifname vmap { "weave" : jump limited, * : drop }
+tcp flags | forward | tcp flags & (syn|ack) == { syn, rst } accept | limit rate over 9/second drop
+quota | forward | quota name monthly ip protocol icmp drop
+log | forward | log ip protocol icmp drop
 quota | forward | quota over 1 mbytes drop
 quota | forward | quota name monthly
-meter | forward | update @meters { ip saddr limit rate over 9/second } drop
+limit | forward | update @meters { ip saddr limit rate over 9/second } drop
 numgen | forward | numgen random mod 100 < 5 drop
 meta random | forward | meta random < 1000 drop
 meta length | postrouting | meta length 100-200 drop
 ct bytes | forward | ct bytes > 1000000 ip dscp set cs1
-payload | forward | ip length 100 drop
+ip length | forward | ip length 100 drop
 payload | forward | @th,160,32 0x47455420 drop
 tcp flags | forward | tcp flags & psh == psh drop
 tcp option | forward | tcp option sack exists drop
 log | forward | log group 5
-nftrace | prerouting | meta nftrace set 1
+meta nftrace | prerouting | meta nftrace set 1
 - | forward | counter | counter name total | ip daddr 10.0.0.1 tcp dport 80 drop
 - | forward | ct state established,related accept | limit rate 9/second drop
 - | forward | ct state { established, related } accept | limit rate 9/second drop
@@ -101,6 +125,8 @@ nftrace | prerouting | meta nftrace set 1
 - | forward | ip saddr 10.0.0.1 accept | log | limit rate 5/second reject | drop
 - | forward | meta mark set 1 ip dscp set cs1 ct mark set 2
 - | forward | update @meters { ip saddr }
+- | forward | ct state new ip saddr @rates drop
+- | prerouting priority mangle | tcp dport 80 ct state new limit rate 9/second drop
 - | input | tcp dport 22 jump limited | udp dport { 53, 7000-8000 } jump limited
 - | input | udp dport 6783-6784 accept | jump limited
 - | input | meta pkttype broadcast jump limited
@@ -110,7 +136,7 @@ limit | forward | ip6 saddr ::1 limit rate over 9/second drop
 limit | forward | ip6 nexthdr udp limit rate over 9/second drop
 limit | forward | exthdr frag missing limit rate over 9/second drop
 limit | input | ct state established accept | udp dport 6784 limit rate 9/second drop
-payload | forward | ip6 length 100 drop
+ip6 length | forward | ip6 length 100 drop
 - | forward | ip saddr 10.0.0.1 limit rate over 9/second drop
 - | forward | ip6 nexthdr icmpv6 jump limited | icmpv6 type echo-request jump limited
 - | forward | rt type 0 jump limited | frag more-fragments 1 jump limited
@@ -119,15 +145,15 @@ payload | forward | ip6 length 100 drop
 
 
 @pytest.mark.parametrize("family", Family)
-@in_new_netns
-def test_rules_of_nftables(family: Family) -> None:
+@in_netns
+async def test_rules_of_nftables(family: Family) -> None:
     wrong = []
-    with scanning(family) as scanner:
+    with checking() as check:
         for expected, hook, rules in cases(NFT if family is Family.IPV4 else NFT6):
             priority = "" if "priority" in hook else "priority 0"
             nft(f"""flush ruleset; table inet t {{
                 limit slow {{ rate over 9/second; }}; quota monthly {{ 9 mbytes; }}
-                counter total {{ }}
+                counter total {{ }}; map ways {{ type ipv4_addr : verdict; }}
                 set meters {{ type ipv4_addr; flags dynamic, timeout; timeout 1m; }}
                 set rates {{ type ipv4_addr; limit rate 1/second; }}
                 chain limited {{ limit rate over 9/second drop; }}
@@ -135,7 +161,7 @@ def test_rules_of_nftables(family: Family) -> None:
                 chain dropping {{ drop; }}
                 chain c {{ type filter hook {hook} {priority}; {"; ".join(rules)}; }}
             }}""")
-            if expression_of(reason := scanner.find()) != expected:
+            if expression_of(reason := (await check())[family is Family.IPV6]) != expected:
                 wrong.append((rules, reason))
     assert not wrong
 
@@ -160,6 +186,8 @@ length | filter | FORWARD -m length --length 100 -j DROP
 recent | filter | FORWARD -m recent --set
 tcp flags | filter | FORWARD -p tcp --tcp-flags PSH PSH -j DROP
 LOG | filter | FORWARD -j LOG
+string | filter | FORWARD -m string --algo bm --string secret -j LOG
+tcp option | filter | FORWARD -p tcp --tcp-option 5 -j DROP
 - | filter | FORWARD | FORWARD -s 10.0.0.1 -m comment --comment limit -j DROP
 - | filter | FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT | FORWARD -j NFQUEUE
 - | filter | FORWARD -m state --state ESTABLISHED -j ACCEPT | FORWARD -j NFQUEUE
@@ -188,52 +216,70 @@ length | filter | FORWARD -m length --length 100 -j DROP
 
 @BOTH_IPTABLES
 @pytest.mark.parametrize("family", Family)
-@in_new_netns
-def test_rules_of_iptables(iptables: str, family: Family) -> None:
+@in_netns
+async def test_rules_of_iptables(iptables: str, family: Family) -> None:
     wrong, iptables = [], iptables.replace("ip", family.nft)
     for expected, table, rules in cases(IPTABLES if family is Family.IPV4 else IP6TABLES):
         lines = "\n".join([f"*{table}", ":sub -", *(f"-A {each}" for each in rules), "COMMIT"])
         sh(f"echo {shlex.quote(lines)} | {iptables}-restore")
-        with scanning(family) as scanner:
-            if expression_of(reason := scanner.find()) != expected:
+        with checking() as check:
+            if expression_of(reason := (await check())[family is Family.IPV6]) != expected:
                 wrong.append((rules, reason))
         sh(f"{iptables} -t {table} -F")
     assert not wrong
 
 
 @BOTH_IPTABLES
-@in_new_netns
-def test_usual_programs_leave_the_cache_on(iptables: str) -> None:
+@in_netns
+async def test_usual_programs_leave_the_cache_on(iptables: str) -> None:
     sh(f"{iptables}-restore < {VECTORS}/host.iptables; nft -f {VECTORS}/host.nft")
-    with scanning() as scanner, scanning(Family.IPV6) as scanner6:
-        assert scanner.find() == scanner6.find() == ""
+    with checking() as check:
+        assert await check() == ("", "")
         sh(f"{iptables} -I DOCKER-USER -m limit --limit 9/s -j DROP")
         table = "table ip" if iptables.endswith("nft") else iptables
         expected = f"a rule in {table} filter, chain DOCKER-USER needs each packet (limit)"
-        assert scanner.find() == expected
+        assert await check() == (expected, "")
         sh(f"{iptables} -D DOCKER-USER 1")
-        assert scanner.find() == ""
+        assert await check() == ("", "")
 
 
 @pytest.mark.skipif(not shutil.which("ebtables-nft"), reason="no ebtables-nft")
 @pytest.mark.parametrize("family", Family)
-@in_new_netns
-def test_rules_of_ebtables(family: Family) -> None:
+@in_netns
+async def test_rules_of_ebtables(family: Family) -> None:
     (other,) = set(Family) - {family}
-    with scanning(family) as scanner:
+    with checking() as check:
         for rule, expected in (
             ("-p ARP --limit 9/s -j DROP", ""),
             (f"-p {other} --limit 9/s -j DROP", ""),
-            (f"-p {family} --{family.nft}-proto sctp --limit 9/s -j DROP", ""),
+            (f"-p {family} --{family.nft}-proto tcp --log -j DROP", ""),
             (f"-p {family} --{family.nft}-proto tcp --limit 9/s -j DROP", "limit"),
         ):
             sh(f"ebtables-nft -A FORWARD {rule}")
-            assert expression_of(scanner.find()) == expected, rule
+            assert expression_of((await check())[family is Family.IPV6]) == expected, rule
 
 
-@in_new_netns
-def test_which_tables_and_chains_count() -> None:
-    with scanning() as scanner, scanning(Family.IPV6) as scanner6:
+@pytest.mark.parametrize(
+    ("rule", "expected"),
+    [
+        ("-p IPv4 --logical-in weave --ip-proto tcp -j DROP", None),
+        ("-p ARP --limit 9/sec --limit-burst 5 -j DROP", None),
+        ("-p 0x800 -s 2:0:0:0:0:1 --limit 9/sec --limit-burst 5 -j DROP", "limit"),
+        ('--log-level notice --log-prefix "" -j CONTINUE', "log"),
+        ("--string secret -j DROP", "string"),
+        ("-j newer", "newer"),
+    ],
+)
+def test_listings_of_legacy_ebtables(rule: str, expected: str | None) -> None:
+    table = listed_table(f"Bridge chain: FORWARD, entries: 1, policy: ACCEPT\n{rule}\n")
+    chain = Chain("bridge", "filter", "FORWARD", is_legacy=True)
+    found = search([chain], table, Traffic("weave", 6784, Family.IPV4), str)
+    assert found == (expected and ("FORWARD", expected))
+
+
+@in_netns
+async def test_which_tables_and_chains_count() -> None:
+    with checking() as check:
         for table, hook, counts in (
             ("ip t", "filter hook forward", (True, False)),
             ("ip t", "route hook output", (True, False)),
@@ -242,30 +288,28 @@ def test_which_tables_and_chains_count() -> None:
             ("bridge t", "filter hook forward", (True, True)),
             ("netdev t", "filter hook ingress device lo", (True, True)),
             ("ip t", "nat hook prerouting", (False, False)),
+            ("ip nat", "filter hook forward", (True, False)),
             ("inet weave_npc", "filter hook forward", (False, False)),
             ("ip weave", "filter hook forward", (False, False)),
             ("ip6 weave", "filter hook forward", (False, False)),
         ):
             chain = f"chain c {{ type {hook} priority 0; limit rate over 9/second drop; }}"
             nft(f"flush ruleset; table {table} {{ {chain}; }}")
-            assert (bool(scanner.find()), bool(scanner6.find())) == counts, (table, hook)
+            assert tuple(map(bool, await check())) == counts, (table, hook)
 
 
-@in_new_netns
-def test_each_kind_of_change_is_noticed() -> None:
+@in_netns
+async def test_each_kind_of_change_is_noticed() -> None:
     nft("""table ip t {
-        map ways { type ipv4_addr : verdict; }; set ports { type inet_service; }
+        set hosts { type ipv4_addr; flags dynamic; }
         chain sub { }; chain limited { limit rate over 9/second drop; }
-        chain c { type filter hook input priority 0; ip daddr vmap @ways
-            udp dport @ports jump limited; jump sub; }
+        chain c { type filter hook input priority 0; ip saddr @hosts drop; jump sub; }
     }""")
-    with scanning() as scanner:
+    with checking() as check:
         for change, counts in (
-            ("add element ip t ports { 53 }", False),
-            ("add element ip t ports { 6784 }", True),
-            ("flush set ip t ports", False),
-            ("add element ip t ways { 10.0.0.1 : goto limited }", True),
-            ("delete element ip t ways { 10.0.0.1 }", False),
+            ("add element ip t hosts { 10.0.0.1 counter }", False),
+            ("add element ip t hosts { 10.0.0.2 limit rate 9/second }", True),
+            ("flush chain ip t c; add rule ip t c jump sub", False),
             ("rename chain ip t sub other", False),
             ("add rule ip t other jump limited", True),
             ("add table ip t { flags dormant; }", False),
@@ -276,64 +320,101 @@ def test_each_kind_of_change_is_noticed() -> None:
             ("add rule ip t c jump limited", False),
         ):
             nft(change)
-            assert bool(scanner.find()) == counts, change
+            assert bool((await check())[0]) == counts, change
+
+
+@in_netns
+async def test_rules_of_nft_in_a_table_of_iptables() -> None:
+    """iptables-nft lists each of the first rules as if it had no such condition."""
+    sh("iptables-nft -A FORWARD -s 10.0.0.1 -j DROP")
+    with checking() as check:
+        for rules, expected in (
+            (["udp length 100 counter drop"], "udp length"),
+            (
+                ["ip saddr { 10.0.0.1, 10.0.0.3 } counter accept", "limit rate 9/second drop"],
+                "limit",
+            ),
+        ):
+            nft(
+                "; ".join(
+                    [
+                        "flush chain ip filter FORWARD",
+                        *(f"add rule ip filter FORWARD {each}" for each in rules),
+                    ]
+                )
+            )
+            assert expression_of((await check())[0]) == expected
 
 
 @pytest.mark.slow
-@in_new_netns
-def test_chains_behind_nat_are_never_decoded(
+@in_netns
+async def test_only_changed_filter_tables_are_read(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sh(f"nft -f {VECTORS}/host.nft")
-    decoded: list[object] = []
-    with scanning() as scanner:
-        assert scanner.find() == ""
-        real = vars(nftables)["decode_rule"]
-        monkeypatch.setattr(nftables, "decode_rule", lambda *a: decoded.append(a) or real(*a))
-        nft("add chain ip kube-proxy s; add rule ip kube-proxy services numgen inc mod 2 0 goto s")
-        assert (scanner.find(), decoded) == ("", [])
+    sh(f"nft -f {VECTORS}/host.nft; iptables-nft-restore < {VECTORS}/host.iptables")
+    read: list[str] = []
+    real = vars(per_packet_watch)["read_exactly"]
+    monkeypatch.setattr(
+        per_packet_watch,
+        "read_exactly",
+        lambda chains: read.append(chains[0].table) or real(chains),
+    )
+    with checking() as check:
+        assert await check() == ("", "")
+        assert sorted(read) == ["f2b-table", "filter", "firewalld", "mangle", "raw"]
+        read.clear()
+        nft("add chain ip kube-proxy s; add element inet f2b-table addr-set-sshd { 192.0.2.8 }")
+        sh("iptables-nft -t nat -N KUBE-SEP-2")
+        assert (await check(), read) == (("", ""), [])
         # more notifications than the socket holds, and the one that counts comes last
         rules = "".join(f"add rule ip kube-proxy s tcp dport {n} drop\n" for n in range(1, 20_000))
-        last = "insert rule ip kube-proxy filter-forward quota over 1 mbytes drop\n"
+        last = "insert rule inet firewalld filter_FORWARD quota over 1 mbytes drop\n"
         (tmp_path / "rules").write_text(rules + last)
         sh(f"nft -f {tmp_path}/rules")
-        assert expression_of(scanner.find()) == "quota"
-        assert len(decoded) < 100
+        assert expression_of((await check())[0]) == "quota"
+        assert "kube-proxy" not in read
 
 
 @pytest.mark.skipif(not shutil.which("iptables-legacy"), reason="no iptables-legacy")
-@in_new_netns
-def test_a_legacy_rule_replaced_by_one_of_the_same_size() -> None:
+@in_netns
+async def test_a_legacy_rule_replaced_by_one_of_the_same_size(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(per_packet_watch, "_POLL_S", 0.05)
+    monkeypatch.setattr(per_packet_watch, "_REREAD_S", 0.2)
     sh("iptables-legacy -A OUTPUT -p icmp -m limit -j DROP")
-    with scanning() as scanner, socket.socket(type=socket.SOCK_DGRAM) as counted:
-        assert scanner.find() == ""
-        counted.sendto(b"x", ("127.0.0.1", 9))
+    async with watching() as published:
+        assert await published() == ("", "")
         sh("iptables-legacy -R OUTPUT 1 -p udp -m limit -j DROP")
-        deadline = time.monotonic() + 20
-        while not scanner.find():
-            assert time.monotonic() < deadline
-            time.sleep(0.02)
+        assert expression_of((await published())[0]) == "limit"
 
 
-@in_new_netns
-def test_rules_are_polled_only_while_flows_are_cached(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watch, "_POLL_S", 0.01)
-    monkeypatch.setattr(watch, "_POLL_WHILE_OFF_S", 0.01)
+@pytest.mark.skipif(not shutil.which("iptables-legacy"), reason="no iptables-legacy")
+@in_netns
+async def test_a_table_without_its_tool_counts_unless_it_is_empty(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def check_without_tools() -> PerPacketReasons:
+        with monkeypatch.context() as patch, checking() as check:
+            patch.setenv("PATH", "/nonexistent")
+            return await check()
 
-    async def main() -> None:
-        send, changes = anyio.create_memory_object_stream[str](9)
-        rules = PerPacketRules("weave", 6784, Family.IPV4, lambda: send.send_nowait(rules.reason))
-        with send, changes, anyio.fail_after(20):
-            async with anyio.create_task_group() as tasks:
-                tasks.start_soon(rules.run)
-                nft("table ip t { chain c { type filter hook forward priority 0; log; }; }")
-                await anyio.sleep(0.1)
-                assert rules.reason == ""
-                rules.set_active(True)
-                assert expression_of(await changes.receive()) == "log"
-                rules.set_active(False)
-                nft("flush ruleset")
-                assert await changes.receive() == ""
-                tasks.cancel_scope.cancel()
+    sh("iptables-legacy -S; iptables-legacy -t raw -S; ip6tables-legacy -t mangle -S")
+    assert await check_without_tools() == ("", "")
+    sh("ip6tables-legacy -t mangle -A FORWARD")
+    ipv4, ipv6 = await check_without_tools()
+    assert not ipv4
+    assert "cannot be read" in ipv6
+    assert "ip6tables-legacy not found" in ipv6
+    nft("table ip t { chain c { type filter hook forward priority 0; }; }")
+    assert "install nft" in (await check_without_tools())[0]
 
-    anyio.run(main)
+
+@in_netns
+async def test_the_task_publishes_each_change() -> None:
+    async with watching() as published:
+        assert await published() == ("", "")
+        nft("table ip6 t { chain c { type filter hook forward priority 0; log; }; }")
+        assert await published() == ("", "a rule in table ip6 t, chain c needs each packet (log)")
+        nft("flush ruleset")
+        assert await published() == ("", "")
