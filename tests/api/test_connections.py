@@ -20,7 +20,7 @@ DIRECT, RELAYED, IDLE, LOST = (PeerName.parse(f"ce:0{n}:00:00:00:0{n}") for n in
 def network(*, is_thin=False, has_paths=True):
     others = (DIRECT, RELAYED, IDLE, LOST)
     peers = (*pair(), *(PeerRecord(str(name), f"host{n}") for n, name in enumerate(others, 3)))
-    view = node(member(peers=peers, is_thin=is_thin))
+    view = node(member(peers=peers, thin_mesh=is_thin))
     routes = tuple(UnicastRoute(each.octets, THEM.octets) for each in (THEM, *others[:3]))
     path = forwarder(peer=DIRECT.octets, nick="host3", addr="203.0.113.3:6783", nat=True)
     return replace(

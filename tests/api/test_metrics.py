@@ -5,16 +5,24 @@ A metric whose value is unknown must be absent.
 
 from __future__ import annotations
 
+import re
+
+from msgspec.structs import replace
 from prometheus_client.parser import text_string_to_metric_families
 
-from tests.api.views import THEM, forwarder, live, member, node, sample, target
+from tests.api.views import SEEDED, THEM, forwarder, live, member, node, sample, seen, target
 from weftnet.api.app import METRICS_TYPE
 from weftnet.api.node_view import NodeView
-from weftnet.api.views.metrics import exposition
+from weftnet.api.views.metrics import OF_CONTROL, OF_ROUTER, exposition
 from weftnet.api.views.report import build
 from weftnet.containers.attachments import AttachmentsView, Durations
 from weftnet.contract.counters import DROP_REASONS, Counter
+from weftnet.contract.ipc import FlowCacheReport
+from weftnet.contract.members import MembersView
 from weftnet.contract.warnings import NodeWarning, WarningCode
+from weftnet.host.service import HostView
+from weftnet.nameserver.status import NamesView
+from weftnet.policy.status import PolicyView
 
 _PEER = (("nickname", "host2"), ("peer", str(THEM)))
 
@@ -38,7 +46,7 @@ def test_connections_of_the_vectors() -> None:
     view = node(
         member(
             connections=(target("connecting"), target("failed", "x"), live(state="pending")),
-            terminations=1,
+            termination_count=1,
         )
     )
     ours = exposition(build(view)).decode().splitlines()
@@ -72,7 +80,7 @@ def test_warning_metrics_name_the_affected_peers() -> None:
         *about: str, code: WarningCode = WarningCode.PASSWORD_MISMATCH
     ) -> set[tuple[str, str]]:
         found = (NodeWarning(code, "x", about=about), NodeWarning(code, "y", about=about))
-        view = node(member(warnings=found, remembered={THEM: "192.0.2.2:6783"}))
+        view = node(member(remembered={THEM: "192.0.2.2:6783"}), mesh_warnings=found)
         labels = map(dict, _of(view, "weft_peer_warnings"))
         return {(each["peer"], each["nickname"]) for each in labels}
 
@@ -163,3 +171,20 @@ def test_containers() -> None:
 def test_a_peer_without_echoes_keeps_its_rtt_metric() -> None:
     view = node(forwarders=(forwarder(rtt_us=7400, echoes=False),))
     assert list(_of(view, "weft_peer_rtt_seconds").values()) == [0.0074]
+
+
+def test_every_row_of_the_table_finds_its_field() -> None:
+    """A misspelt key would leave its metric out, as if the value were unknown."""
+    counted = dict.fromkeys(("queries", "forwarded", "unanswered", "damaged"), 1)
+    of_host = dict.fromkeys(("reconciles", "restored", "failures", "bridge_changes", "loops"), 1)
+    view = replace(
+        seen(SEEDED),
+        report=replace(node().report, flow_cache=FlowCacheReport()),
+        names=NamesView("weave.local.", (), (), 1, 0, 0, list, counted),
+        host=HostView((), of_host),
+        containers=AttachmentsView(0, 0, Durations(), Durations()),
+        members=MembersView("", True, "", ()),
+        policy=PolicyView((), 0, 0, ()),
+    )
+    types = re.findall(r"# TYPE (we\S+) (\w+)", exposition(build(view)).decode())
+    assert types == [(each.name, each.kind) for each in OF_CONTROL | OF_ROUTER]

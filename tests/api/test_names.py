@@ -18,7 +18,6 @@ import anyio
 import dns.message
 import dns.query
 import httpx
-import msgspec
 
 from tests.api.views import US, decoded, node, sample, samples
 from tests.containers.runtimes.fake_docker import docker_at
@@ -312,7 +311,6 @@ def test_a_node_without_dns_has_no_dns_endpoints() -> None:
     assert status.dns_entries(build(node())) is None
     assert "DNS" not in decoded(node())
     assert pages.routes(None) == []
-    assert msgspec.structs.replace(node(), names=None) == node()
 
 
 @in_netns

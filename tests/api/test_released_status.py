@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from tests.api.views import THEM, VECTORS, every_kind_of_peer, node
 from weftnet.api.node_view import NodeView
-from weftnet.api.views import connections, metrics, status
+from weftnet.api.views import connections, metrics, report, status
 from weftnet.api.views.printable import json_text
 from weftnet.api.views.report import build
 from weftnet.api.views.template import RenderError, Template
@@ -85,7 +85,7 @@ def outputs(view: NodeView) -> dict[str, Any]:
         "peers": status.peers(build(view)).split("\n"),
         "connections --json": connections.own_connections(view),
         "paths --json": connections.peer_paths(view),
-        "peers --json": view.membership.peers,
+        "peers --json": report.peers(build(view)),
         "report": {key: whole["Router"][key] for key in ("Connections", "Peers")},
         "forwarders": whole["Forwarders"],
         "report -f": [_rendered(each, view) for each in TEMPLATES],

@@ -29,7 +29,9 @@ def _view(*, up: bool = True) -> NodeView:
         PeerRecord(str(THIRD), "host3", 3, 3, 2, (back,)),
     )
     connection = live(state="established" if up else "pending")
-    membership = member(peers=peers, connections=(connection,), discovery=False, protocol=(2, 2))
+    membership = member(
+        peers=peers, connections=(connection,), peer_discovery=False, protocol_min_version=2
+    )
     view = node(membership, forwarders=(forwarder(mtu=1410),), up=up, version="1.2.3")
     routes = (*view.snapshot.unicast, UnicastRoute(THIRD.octets, THEM.octets))
     return replace(view, snapshot=replace(view.snapshot, unicast=routes))

@@ -51,9 +51,9 @@ def test_summary_in_full() -> None:
     peers = (*pair(established=False), PeerRecord(str(STRANGER), "x", 1, 2, 2, ()))
     view = node(
         member(
-            protocol=(2, 2),
+            protocol_min_version=2,
             encryption=True,
-            discovery=False,
+            peer_discovery=False,
             targets=("a", "b:6783"),
             peers=peers,
             connections=(
@@ -61,10 +61,10 @@ def test_summary_in_full() -> None:
                 *(target("retrying", "x"), live(), live(state="pending"), live()),
             ),
             trusted_subnets=("10.0.0.0/8", "192.0.2.0/24"),
-            warnings=(
-                NodeWarning(WarningCode.NO_PASSWORD, "there is no password"),
-                NodeWarning(WarningCode.NAME_COLLISION, "forged\n  Encryption: enabled"),
-            ),
+        ),
+        mesh_warnings=(
+            NodeWarning(WarningCode.NO_PASSWORD, "there is no password"),
+            NodeWarning(WarningCode.NAME_COLLISION, "forged\n  Encryption: enabled"),
         ),
         up=False,
     )
@@ -218,8 +218,8 @@ def test_records_say_what_the_text_says() -> None:
         member(
             encryption=True,
             connections=(live(encrypted=True), target("failed", "refused", 12.0)),
-            warnings=(NodeWarning(WarningCode.UDP_BLOCKED, "beware"),),
         ),
+        mesh_warnings=(NodeWarning(WarningCode.UDP_BLOCKED, "beware"),),
         forwarders=(forwarder(cipher="secretbox", rtt_us=1500, pmtu_bytes=1500, degraded="x"),),
     )
     secure, failed = json.loads(json_text(own_connections(view)))

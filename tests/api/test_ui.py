@@ -108,7 +108,7 @@ def test_a_lost_host_is_there_once() -> None:
     address = alone.connections[0].address
     found = hosts(ipam=replace(seen(SEEDED).ipam, status=unreachable), membership=alone)  # type: ignore[type-var]
     assert [found["host2"].state, found[address].state] == [State.UNREACHABLE] * 2
-    known = replace(alone, remembered={THEM: address})
+    known = replace(alone, remembered={str(THEM): address})
     found = hosts(ipam=replace(seen(SEEDED).ipam, status=unreachable), membership=known)  # type: ignore[type-var]
     assert found.keys() == {"host1", "host2"}
     assert found["host2"].address == address.removesuffix(":6783")

@@ -6,7 +6,7 @@ from collections import defaultdict
 
 from msgspec.structs import replace
 
-from tests.api.views import SEEDED, member, node, seen
+from tests.api.views import SEEDED, node, seen
 from weftnet.api.views import metrics, status
 from weftnet.api.views.printable import json_text
 from weftnet.api.views.report import build
@@ -19,7 +19,7 @@ from weftnet.ipam.status import Waiting, WaitReason
 from weftnet.kube_pod.control import PodRemedies
 
 LOOP = NodeWarning(WarningCode.LAN_LOOP, "a loop", "run 'ip link delete a'", "a")
-VIEW = node(member(warnings=(NO_PASSWORD,)), host=HostView((), defaultdict(int), (LOOP,)))
+VIEW = node(mesh_warnings=(NO_PASSWORD,), host=HostView((), defaultdict(int), (LOOP,)))
 
 
 def test_status_shows_the_most_severe_warning_first_with_its_code():
@@ -60,7 +60,7 @@ def test_in_a_pod_the_remedy_names_the_variable():
 
 def test_in_a_pod_no_remedy_needs_a_command_line():
     given = tuple(NodeWarning(code, "", "give --no-dns") for code in WarningCode)
-    for each in warnings(replace(node(member(warnings=given)), remedies=PodRemedies())):
+    for each in warnings(replace(node(mesh_warnings=given), remedies=PodRemedies())):
         assert "--" not in each.remedy or "EXTRA_ARGS" in each.remedy, each
 
 

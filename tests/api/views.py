@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import functools
 import json
+from collections import Counter
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +13,7 @@ from msgspec.structs import replace
 
 from tests.control.router_link.fake_router import READY
 from tests.control.router_link.fake_router import report as fake_report
-from weftnet.api.node_view import MembershipView, NodeView
+from weftnet.api.node_view import NodeView
 from weftnet.api.views.printable import json_bytes
 from weftnet.api.views.report import build
 from weftnet.base.names import PeerName
@@ -24,6 +26,7 @@ from weftnet.contract.ipc import (
     Snapshot,
     UnicastRoute,
 )
+from weftnet.contract.report import Router, Rows
 from weftnet.contract.status import ConnectionRecord, LinkRecord, PeerRecord
 from weftnet.ipam.address import Cidr
 from weftnet.ipam.status import (
@@ -113,21 +116,35 @@ def pair(established: bool = True) -> tuple[PeerRecord, PeerRecord]:
     )
 
 
-def member(**changes: Any) -> MembershipView:
+def member(
+    peers: Sequence[PeerRecord] = pair(),
+    connections: Sequence[ConnectionRecord] = (live(),),
+    targets: Sequence[str] = ("10.95.0.2",),
+    remembered: Mapping[PeerName, str] | None = None,
+    **changes: Any,
+) -> Router:
     """Two nodes in a mesh without a password, as in the vectors."""
+    links = (link for peer in peers for link in peer.connections)
     fields: dict[str, Any] = {
-        "protocol": (1, 2),
+        "protocol_min_version": 1,
+        "protocol_max_version": 2,
         "encryption": False,
-        "discovery": True,
-        "targets": ("10.95.0.2",),
-        "peers": pair(),
-        "connections": (live(),),
+        "peer_discovery": True,
+        "name": str(US),
+        "nick": "host1",
+        "port": 6783,
+        "targets": Rows(targets),
+        "peers": Rows(peers),
+        "connections": Rows(connections),
+        "connection_states": Counter(each.state for each in connections),
+        "peer_connections": Counter("established" if e.established else "pending" for e in links),
+        "remembered": {str(name): address for name, address in (remembered or {}).items()},
     }
-    return MembershipView(**(fields | changes))
+    return Router(**(fields | changes))
 
 
 def node(
-    membership: MembershipView | None = None,
+    membership: Router | None = None,
     *,
     forwarders: tuple[ForwarderReport, ...] | None = None,
     up: bool = True,
@@ -162,7 +179,9 @@ def node(
         "report": report,
         "now_s": NOW_S,
     }
-    return NodeView(**(values | changes))
+    view = NodeView(**(values | changes))
+    name, nick = view.snapshot.name.hex(":"), view.snapshot.nick
+    return replace(view, membership=replace(view.membership, name=name, nick=nick))
 
 
 def every_kind_of_peer() -> NodeView:

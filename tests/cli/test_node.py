@@ -199,8 +199,8 @@ def test_report_on_a_terminal(served: Served) -> None:
                 live(nick="[bold]x[/bold]\x1b[2J", encrypted=True),
                 target("failed", "no route to host", 5.0),
             ),
-            warnings=(NodeWarning(WarningCode.NO_PASSWORD, "there is no password"),),
         ),
+        mesh_warnings=(NodeWarning(WarningCode.NO_PASSWORD, "there is no password"),),
         forwarders=(forwarder(cipher="aes-256-gcm", rtt_us=400, degraded="fragments are lost"),),
     )
     ours, theirs = pty.openpty()

@@ -61,7 +61,7 @@ def test_members_that_are_down_are_shown_and_former_ones_only_on_request():
 
 def test_releases_are_shown_as_text_and_found():
     view = SimulatedMeshView(["a", "b", "c"]).view()
-    view = replace(view, membership=replace(view.membership, releases={name_of(1): "<b>\x1b"}))
+    view = replace(view, membership=replace(view.membership, releases={str(name_of(1)): "<b>\x1b"}))
     assert [cells[3] for cells in rows(view).values()] == ["1.0", "<b>\\x1b", "–"]
     assert list(rows(view, "<b>")) == [1]
 

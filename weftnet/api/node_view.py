@@ -1,7 +1,4 @@
-"""Snapshots of a node's state, which the control process gathers and the HTTP API renders.
-
-:class:`NodeView` is the whole snapshot.
-"""
+"""A snapshot of a node's state, which control gathers for the report, ping and the doctor."""
 
 from __future__ import annotations
 
@@ -22,44 +19,14 @@ from weftnet.contract.ipc import (
 )
 from weftnet.contract.members import MembersView
 from weftnet.contract.networks import NamedNetwork, NetworkEndpoint
-from weftnet.contract.status import ConnectionRecord, PeerRecord, Restart
+from weftnet.contract.report import Router
+from weftnet.contract.status import Restart
 from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.host.firewall.drops import Drops
 from weftnet.host.service import HostView
 from weftnet.ipam.status import AllocatorState, IpamStatus, IpamView
 from weftnet.nameserver.status import NamesView
 from weftnet.policy.status import PolicyView
-
-
-class MembershipView(msgspec.Struct, frozen=True):
-    """The peers of the network and the connections of this node.
-
-    ``protocol`` has the lowest and the highest protocol version that the node supports.
-    ``targets`` are the configured peers, as the user wrote them.
-    ``connections`` does not include the router's measurements. ``terminations`` counts the
-    connections that have ended. ``remembered`` has the address at which each peer was reached, even
-    if the peer is unreachable now. ``refused`` counts the connections from addresses that may not
-    join. ``is_thin`` means that the node connects to only a few of the peers.
-    """
-
-    protocol: tuple[int, int]
-    encryption: bool
-    discovery: bool
-    targets: tuple[str, ...]
-    peers: tuple[PeerRecord, ...]
-    connections: tuple[ConnectionRecord, ...]
-    trusted_subnets: tuple[str, ...] = ()
-    terminations: int = 0
-    warnings: tuple[NodeWarning, ...] = ()
-    remembered: Mapping[PeerName, str] = msgspec.field(default_factory=dict)
-    refused: int = 0
-    is_thin: bool = False
-    #: A description of the release that each other peer runs, if that is known.
-    releases: Mapping[PeerName, str] = msgspec.field(default_factory=dict)
-    #: The number of mesh messages that were ignored because they were unknown or malformed.
-    messages_ignored: int = 0
-    #: The number of gossip unicasts that were dropped because this node had no route for them.
-    unicasts_lost: int = 0
 
 
 class KnownNetworks(msgspec.Struct, frozen=True):
@@ -109,7 +76,8 @@ class NodeView(msgspec.Struct, frozen=True):
     port: int
     control_pid: int
     router_pid: int | None
-    membership: MembershipView
+    #: The report's ``Router``, as far as the mesh knows it.
+    membership: Router
     snapshot: Snapshot
     ready: RouterReady | None
     path_mtus: dict[bytes, PathMtuChanged]
@@ -131,6 +99,8 @@ class NodeView(msgspec.Struct, frozen=True):
     members: MembersView | None = None
     plan: AddressPlan = IPV4_ONLY
     remedies: Remedies = Remedies()
+    #: The warnings about peers, members, the cluster and the state file.
+    mesh_warnings: tuple[NodeWarning, ...] = ()
     #: The warnings about the HTTP servers, the settings file and restarts.
     service_warnings: tuple[NodeWarning, ...] = ()
     #: The last error of each background task that has no warning of its own, by the task's name.

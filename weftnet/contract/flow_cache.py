@@ -1,4 +1,4 @@
-"""Formats the state of the flow cache for the JSON report, and for status, doctor and web UI.
+"""Formats the state of the flow cache for status, doctor and web UI.
 
 The flow cache forwards established TCP and UDP flows by BPF, past the bridge and the packet filter.
 """
@@ -8,8 +8,6 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from weftnet.contract.ipc import RouterReport
-
 #: Number of bytes that a container must send before the cache is attached to its bridge port. Only
 #: then does the port appear in the report. An idle container stays below this number, although a
 #: new interface sends ARP, neighbour discovery and multicast reports.
@@ -18,26 +16,8 @@ BUSY_BYTES: Final = 4096
 _PORTS_NAMED: Final = 3
 
 
-def record(report: RouterReport | None) -> dict[str, Any] | None:
-    """Return the report's ``FlowCache`` object, or None if the router is absent or too old."""
-    if report is None or (cache := report.flow_cache) is None:
-        return None
-    return {
-        "Enabled": not cache.reason,
-        "Reason": cache.reason or None,
-        "IPv6Reason": cache.ipv6_reason or None,
-        "Flows": cache.flows,
-        "Packets": cache.packets,
-        "RefusedPorts": [
-            {"Interface": name, "Reason": reason}
-            for name, reason in sorted(cache.refused_ports.items())
-        ],
-        "DeliveredBytes": dict(sorted(cache.delivered_bytes.items())),
-    }
-
-
 def summary(cache: Mapping[str, Any]) -> str:
-    """Summarise a :func:`record` in one line. The caller must escape the text for its output."""
+    """Summarise the report's ``FlowCache`` in one line, which the caller must escape."""
     if not cache["Enabled"]:
         return f"disabled: {cache['Reason']}"
     text = f"enabled, {cache['Flows']} flows, {cache['Packets']} packets"

@@ -64,10 +64,14 @@ class Rows[T](Sequence[T]):
 NIL: Final[Rows[Any]] = Rows(())
 
 
-class Router(Record, frozen=True):
-    """The node's part in the mesh. ``targets`` are the configured peers, as the user wrote them."""
+class Router(Record, frozen=True, kw_only=True):
+    """The node's part in the mesh. ``targets`` are the configured peers, as the user wrote them.
 
-    protocol: str
+    The mesh fills in what it knows. The routes, and what the router process measures, are added
+    when the report is built.
+    """
+
+    protocol: str = "weave"
     protocol_min_version: int
     protocol_max_version: int
     encryption: bool
@@ -76,19 +80,19 @@ class Router(Record, frozen=True):
     nick: str
     port: int
     peers: Rows[PeerRecord]
-    unicast_routes: Rows[dict[str, str]]
-    broadcast_routes: Rows[dict[str, Any]]
+    unicast_routes: Rows[dict[str, str]] = NIL
+    broadcast_routes: Rows[dict[str, Any]] = NIL
     connections: Rows[ConnectionRecord]
-    termination_count: int
+    termination_count: int = 0
     targets: Rows[str]
-    overlay_diagnostics: dict[str, Any]
-    trusted_subnets: tuple[str, ...]
-    interface: str | None
-    capture_stats: dict[str, int] | None
-    macs: Rows[dict[str, str]]
-    macs_total: int
-    messages_ignored: int
-    unicasts_lost: int
+    overlay_diagnostics: dict[str, Any] | None = None
+    trusted_subnets: tuple[str, ...] = ()
+    interface: str | None = None
+    capture_stats: dict[str, int] | None = None
+    macs: Rows[dict[str, str]] = NIL
+    macs_total: int = 0
+    messages_ignored: int = 0
+    unicasts_lost: int = 0
     #: The number of connections from addresses that may not join.
     refused_connections: int = 0
     #: By state, the number of ``connections``, and of the connections that all ``peers`` report.
@@ -227,7 +231,6 @@ class Report(Record, frozen=True, kw_only=True):
     uptime_seconds: float | None
     capture: str | None
     joins: dict[str, tuple[str, ...]] | None
-    #: See :mod:`weftnet.contract.flow_cache`.
     flow_cache: dict[str, Any] | None
     loops: str | None
     mtu: int | None

@@ -33,7 +33,7 @@ from anyio.abc import TaskStatus
 from msgspec.structs import replace
 
 from weftnet.api.http_addr import loopback_ports
-from weftnet.api.node_view import MembershipView, NodeView, Remedies
+from weftnet.api.node_view import NodeView, Remedies
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
 from weftnet.base.reconciler import failing_tasks, keep_running
@@ -500,7 +500,8 @@ class Control:
             port=self.options.port,
             control_pid=os.getpid(),
             router_pid=core.router_pid,
-            membership=self.membership(),
+            membership=self.mesh.membership(),
+            mesh_warnings=self._subsystems.mesh_warnings(),
             snapshot=core.snapshot,
             ready=core.ready,
             path_mtus=core.path_mtus,
@@ -512,10 +513,6 @@ class Control:
             failing_tasks=failing_tasks() | log_failure | (report.failing_tasks if report else {}),
         )
         return await self._subsystems.complete(view)
-
-    def membership(self) -> MembershipView:
-        """Return the state of the mesh."""
-        return self._subsystems.membership()
 
     def stopped(self) -> None:
         """Store that the shutdown was clean."""

@@ -13,11 +13,11 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from weftnet.api.node_view import KnownNetworks, MembershipView, NodeView, Observe
+from weftnet.api.node_view import KnownNetworks, NodeView, Observe
 from weftnet.base.address_plan import AddressPlan
 from weftnet.base.threads import run_in_thread
 from weftnet.containers.service import ContainerService
-from weftnet.contract.warnings import not_writable
+from weftnet.contract.warnings import NodeWarning, not_writable
 from weftnet.control.floods import FloodService
 from weftnet.control.membership.mesh_service import MeshService
 from weftnet.control.membership.opening import MemberSource
@@ -103,13 +103,12 @@ class Subsystems:
             limits_floods=self.floods.is_active,
         )
 
-    def membership(self) -> MembershipView:
-        """Return the state of the mesh, with the warnings of the state file and the member list."""
-        membership = self.mesh.membership()
+    def mesh_warnings(self) -> tuple[NodeWarning, ...]:
+        """Return the warnings of the state file, the member list and the mesh."""
         warnings = [not_writable(problem)] if (problem := self.store.problem()) else []
         if self.members is not None:
             warnings += self.members.warnings()
-        return replace(membership, warnings=(*warnings, *membership.warnings))
+        return (*warnings, *self.mesh.warnings())
 
     # --- services of the API ---------------------------------------------------------------------
 

@@ -143,17 +143,6 @@ class IpamStatus(msgspec.Struct, frozen=True):
             for cause, idents in causes.items()
         ]
 
-    @property
-    def unreachable_count(self) -> int:
-        """Number of peers that own space and are not in the topology."""
-        return sum(not share.reachable for share in self.shares)
-
-    @property
-    def unreachable_percentage(self) -> float:
-        """Share of the range that unreachable peers own, from 0 to 100."""
-        lost = sum(share.ip_count for share in self.shares if not share.reachable)
-        return 100 * lost / self.range_num_ips
-
 
 class IpamView(msgspec.Struct, frozen=True):
     """A snapshot of address allocation: its status and its counters.

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 import anyio
 from msgspec.structs import replace
 
-from weftnet.api.node_view import MembershipView, NodeView, Remedies
+from weftnet.api.node_view import NodeView, Remedies
 from weftnet.base.errors import CniError, ConfigError
 from weftnet.base.reconciler import keep_running
 from weftnet.base.sdnotify import Notifier
@@ -241,16 +241,12 @@ class KubeControl(Control):
         )
 
     async def observe(self, macs_max: int) -> NodeView:
-        """Gather the node's state, with that of network policy."""
+        """Gather the node's state, with that of the cluster and of network policy."""
         view = await super().observe(macs_max)
-        return view if self._policy is None else replace(view, policy=await self._policy.view())
-
-    def membership(self) -> MembershipView:
-        """Return the state of the mesh, with the warnings about the cluster."""
-        membership = super().membership()
         cluster = (*self._guard.warnings(), *self._kube.warnings(), *self._stored.warnings)
-        membership = replace(membership, warnings=(*membership.warnings, *cluster))
-        return membership if self._gate is None else self._gate.describe(membership)
+        policy = None if self._policy is None else await self._policy.view()
+        view = replace(view, mesh_warnings=(*view.mesh_warnings, *cluster), policy=policy)
+        return view if self._gate is None else self._gate.describe(view)
 
     def _allocation_guard(self) -> Guard:
         return self._protect_leases

@@ -28,7 +28,7 @@ import anyio
 import msgspec
 from msgspec.structs import replace
 
-from weftnet.api.node_view import MembershipView
+from weftnet.api.node_view import NodeView
 from weftnet.base.ip import Family
 from weftnet.base.log import kv
 from weftnet.base.reconciler import Reconciler
@@ -172,13 +172,14 @@ class NodeGate:
                 return own.address_in(family)
         return ""
 
-    def describe(self, membership: MembershipView) -> MembershipView:
-        """Add the gate's warnings and its count to the state of the mesh."""
-        found = [*membership.warnings, *self._warnings()]
+    def describe(self, view: NodeView) -> NodeView:
+        """Add the gate's warnings and its count to the node's state."""
+        found = [*view.mesh_warnings, *self._warnings()]
         networks = self._rule.networks or ()
         if not self._rule.is_open(time.time()) and all(each.prefixlen for each in networks):
             found = [BY_ADDRESS if each.code is BY_ADDRESS.code else each for each in found]
-        return replace(membership, warnings=tuple(found), refused=self._refused)
+        membership = replace(view.membership, refused_connections=self._refused)
+        return replace(view, membership=membership, mesh_warnings=tuple(found))
 
     def _warnings(self) -> Iterator[NodeWarning]:
         yield from self._refusals.warnings(self._mesh.now(), self.admits)

@@ -20,7 +20,7 @@ from weftnet.mesh.interface import Mesh
 
 def report_of(mesh: Mesh) -> tuple[dict, str]:
     """Return the part ``Router`` of the JSON report, and the text of the report."""
-    view = node(membership(mesh, (), PeerViews()))
+    view = node(membership(mesh, PeerViews()))
     decoded, out = msgspec.json.decode(json_bytes(build(view))), io.StringIO()
     with redirect_stdout(out):
         print_report(from_json(decoded))

@@ -340,7 +340,7 @@ async def test_a_name_that_is_taken_ends_the_start(tmp_path: Path) -> None:
         assert not clone.store.crashed()
         clone.store.close()
         # the router that was there first goes on, and says so
-        assert "has the name" in one.service.membership().warnings[0].text
+        assert "has the name" in one.service.warnings()[0].text
 
 
 async def test_peers_are_stored_as_in_weave_net(tmp_path: Path) -> None:
@@ -454,7 +454,7 @@ async def test_stored_neighbours_are_dialled_when_configured_peers_are_down(tmp_
         two = await mesh.start(2)
         one = await mesh.start(1, 9)  # nobody is there
         await until(lambda: one.to(two))
-        warnings = one.service.membership().warnings
+        warnings = one.service.warnings()
         assert any(
             f"peer {HOST.format(9)} has not responded since" in each.text for each in warnings
         )
@@ -540,5 +540,5 @@ async def test_a_node_announces_what_the_preceding_release_looks_for(tmp_path: P
 @pytest.mark.parametrize("password", [None, b"correct horse"])
 async def test_versions_of_the_protocol_in_status(tmp_path: Path, password: bytes | None) -> None:
     member = MeshServiceWithFakeRouter(1, 0, tmp_path, password, OFFER)
-    assert member.service.membership().protocol == (2, 2)
+    assert member.service.membership().protocol_min_version == 2
     member.store.close()

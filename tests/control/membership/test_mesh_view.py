@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections import Counter
+
 from tests.sim.mesh.net import SimulatedMesh, name_of
 from weftnet.contract.status import PeerRecord
-from weftnet.control.membership.mesh_view import PeerViews
+from weftnet.control.membership.mesh_view import PeerViews, membership
 
 
 def test_records_are_cached_until_they_change() -> None:
@@ -15,6 +17,9 @@ def test_records_are_cached_until_they_change() -> None:
     def poll() -> tuple[PeerRecord, ...]:
         found = views.of(first.mesh)
         assert found == PeerViews().of(first.mesh)
+        links = (link for peer in found for link in peer.connections)
+        states = Counter("established" if link.established else "pending" for link in links)
+        assert membership(first.mesh, views).peer_connections == states
         return found
 
     assert [each.peer for each in poll()] == [name_of(1)]

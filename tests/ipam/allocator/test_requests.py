@@ -351,7 +351,7 @@ def test_status_if_every_owner_is_unreachable() -> None:
     assert third.core.status().text == (
         "all IP ranges owned by unreachable peers - use 'rmpeer' if they are dead"
     )
-    assert third.core.status().unreachable_count == 2
+    assert sum(not share.reachable for share in third.core.status().shares) == 2
 
 
 def test_status_records() -> None:
@@ -364,7 +364,7 @@ def test_status_records() -> None:
     assert (status.range_num_ips, status.active_ips) == (64, 1)
     assert status.default_subnet == status.range == cluster.universe
     cluster.lose(1)
-    assert one.core.status().unreachable_percentage == 50.0
+    assert [each.ip_count for each in one.core.status().shares if not each.reachable] == [32]
 
 
 def test_random_requests_never_allocate_an_address_twice() -> None:

@@ -34,7 +34,7 @@ def test_takeover_frees_space_everywhere() -> None:
     cluster.pass_time(DEPARTURE_S)
     assert "host2 is reachable" in text_of(one.last())
     cluster.lose(2, 3)
-    assert cluster.hosts[0].core.status().unreachable_count == 2
+    assert sum(not share.reachable for share in cluster.hosts[0].core.status().shares) == 2
     before = one.core.context.state.space.free_in(cluster.universe.range)
     gained = [one.ask("take_over", name) for name in ("host2", "host3")]
     total = sum(int(answer.value) for answer in gained if answer and isinstance(answer.value, int))

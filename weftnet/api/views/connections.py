@@ -10,7 +10,6 @@ vectors ``http_api_samples.json``.
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -139,28 +138,28 @@ def _direct_path(report: ForwarderReport) -> DirectPath:
 def peer_paths(view: NodeView) -> list[PeerPath]:
     """Return the path to each other peer, in the order of ``view.membership.peers``."""
     snapshot, report = view.snapshot, view.report
-    nicks = {peer.peer.octets: peer.nick for peer in view.membership.peers}
-    hops = {route.dst: route.via for route in snapshot.unicast}
-    neighbours = {each.peer for each in snapshot.connections}
-    paths = {each.peer: each for each in (report.paths if report else ())}
-    reasons = dict(report.relayed if report else {}) | dict.fromkeys(neighbours, _PENDING)
-    reasons |= {each.peer: _LOSSY for each in (report.forwarders if report else ()) if each.lossy}
-    for each in paths.values():  # A direct path may still exist after its peer left the topology.
-        nicks.setdefault(each.peer, each.nick)
+    nicks = {peer.name: peer.nick for peer in view.membership.peers}
+    hops = {route.dst.hex(":"): route.via.hex(":") for route in snapshot.unicast}
+    neighbours = {each.peer.hex(":") for each in snapshot.connections}
+    paths = {each.peer.hex(":"): each for each in (report.paths if report else ())}
+    reasons = {peer.hex(":"): why for peer, why in (report.relayed.items() if report else ())}
+    reasons |= dict.fromkeys(neighbours, _PENDING)
+    reasons |= {e.peer.hex(":"): _LOSSY for e in (report.forwarders if report else ()) if e.lossy}
+    for name, each in paths.items():  # A direct path may outlast its peer's place in the topology.
+        nicks.setdefault(name, each.nick)
 
-    def peer_path(peer: bytes, nick: str) -> PeerPath:
-        hop, is_neighbour = hops.get(peer), peer in neighbours
-        record = partial(PeerPath, peer.hex(":"), nick, is_neighbour=is_neighbour)
-        if peer in paths:
-            return record(RouteKind.DIRECT, path=_direct_path(paths[peer]))
-        if hop == peer:
-            return record(RouteKind.CONNECTION)
+    def peer_path(name: str, nick: str) -> PeerPath:
+        hop, near = hops.get(name), name in neighbours
+        if name in paths:
+            path = _direct_path(paths[name])
+            return PeerPath(name, nick, RouteKind.DIRECT, path=path, is_neighbour=near)
+        if hop == name:
+            return PeerPath(name, nick, RouteKind.CONNECTION, is_neighbour=near)
         if hop is None:
-            return record(
-                RouteKind.UNREACHABLE, reason=reasons[peer] if is_neighbour else _NO_ROUTE
-            )
-        reason = reasons.get(peer, "" if snapshot.paths else _TURNED_OFF)
+            reason = reasons[name] if near else _NO_ROUTE
+            return PeerPath(name, nick, RouteKind.UNREACHABLE, reason=reason, is_neighbour=near)
+        reason = reasons.get(name, "" if snapshot.paths else _TURNED_OFF)
         route = RouteKind.RELAYED if reason else RouteKind.IDLE
-        return record(route, hop.hex(":"), reason or _IDLE, via_nick=nicks.get(hop, ""))
+        return PeerPath(name, nick, route, hop, reason or _IDLE, None, nicks.get(hop, ""), near)
 
-    return [peer_path(peer, nick) for peer, nick in nicks.items() if peer != snapshot.name]
+    return [peer_path(name, nick) for name, nick in nicks.items() if name != view.membership.name]

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 from collections import Counter as Tally
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
@@ -425,8 +425,8 @@ class _Node(Collector):
 
 def _add_samples(family: Any, samples: _Samples) -> None:
     for key, value in samples.items():
-        labels = [printable(str(each)) for each in (key if isinstance(key, tuple) else (key,))]
+        labels = list(map(printable, key if isinstance(key, tuple) else (key,)))
         if family.type == "histogram":
             family.add_metric(labels, list(value["Buckets"].items()), value["Sum"])
         elif value is not None:
-            family.add_metric(labels, len(value) if isinstance(value, Sized) else value)
+            family.add_metric(labels, value if isinstance(value, int | float) else len(value))

@@ -6,7 +6,6 @@ null for ``Targets``), this module follows the vectors.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Iterator
 from ipaddress import IPv4Network
 from itertools import accumulate
@@ -24,9 +23,9 @@ from weftnet.base.address_plan import FAMILIES, AddressPlan
 from weftnet.base.ip import Family
 from weftnet.base.names import PeerName
 from weftnet.containers.attachments import BUCKETS_S, AttachmentsView, Durations
-from weftnet.contract import flow_cache, offloads
+from weftnet.contract import offloads
 from weftnet.contract.counters import COUNTER_NAMES
-from weftnet.contract.ipc import UnicastRoute
+from weftnet.contract.ipc import FlowCacheReport, UnicastRoute
 from weftnet.contract.members import MembersView
 from weftnet.contract.report import (
     NIL,
@@ -80,7 +79,7 @@ def build(view: NodeView, *, dns_entries: bool = True) -> Report:
         uptime_seconds=report.uptime_s if report else None,
         capture=report.capture if report else None,
         joins={"Taken": report.joins, "Refused": report.joins_refused} if report else None,
-        flow_cache=flow_cache.record(report),
+        flow_cache=_flow_cache(report.flow_cache) if report and report.flow_cache else None,
         loops=report.loops if report else None,
         mtu=report.mtu if report else None,
         bridge_repairs=report.bridge_repairs if report else None,
@@ -107,7 +106,7 @@ def _later[T](make: Callable[[NodeView], list[T]], view: NodeView) -> Iterator[T
 
 def _router(view: NodeView) -> Router:
     snapshot, report, ready, member = view.snapshot, view.report, view.ready, view.membership
-    name, port = snapshot.name.hex(":"), ready.interface if ready else None
+    port = ready.interface if ready else None
     hops = (UnicastRoute(snapshot.name, bytes(6)), *snapshot.unicast)
     routes = ({"Dest": each.dst.hex(":"), "Via": each.via.hex(":")} for each in hops)
     floods = (
@@ -120,44 +119,42 @@ def _router(view: NodeView) -> Router:
         for each in (report.macs if report else ())
     )
     peers = (one if one.connections else replace(one, connections=NIL) for one in member.peers)
-    links = Counter([link.established for peer in member.peers for link in peer.connections])
     # A TAP device loses no frames on the reader's side, so both of Weave Net's drop counters are 0.
     received = report.counters.get("captured_frames", 0) if report else 0
     captured = OpenMap(PacketsDropped=0, PacketsIfDropped=0, PacketsReceived=received)
-    return Router(
-        "weave",
-        *member.protocol,
-        encryption=member.encryption,
-        peer_discovery=member.discovery,
-        name=name,
-        nick=snapshot.nick,
-        port=ready.udp_port if ready else view.port,
+    return replace(
+        member,
+        port=ready.udp_port if ready else member.port,
         peers=Rows(peers),
         unicast_routes=Rows(routes),
         broadcast_routes=Rows(floods),
         connections=Rows(_later(own_connections, view)),
-        termination_count=member.terminations,
-        targets=Rows(member.targets),
         overlay_diagnostics=OpenMap(sleeve=None),
-        trusted_subnets=member.trusted_subnets,
         interface=f"{port} (via {report.capture})" if port and report else port,
         capture_stats=captured if report else None,
         macs=Rows(macs),
         macs_total=report.macs_total if report else 0,
-        messages_ignored=member.messages_ignored,
-        unicasts_lost=member.unicasts_lost,
-        refused_connections=member.refused,
-        connection_states=dict(Counter(each.state for each in member.connections)),
-        peer_connections={"established" if up else "pending": count for up, count in links.items()},
-        thin_mesh=member.is_thin,
         limits_floods=view.limits_floods,
         bridge=ready.bridge if ready else None,
         bridge_port=port,
         offloads=offloads.summary(report) if report else None,
-        remembered={str(peer): address for peer, address in member.remembered.items()},
-        releases={str(peer): release for peer, release in member.releases.items()},
         clients=tuple(sorted(map(str, view.clients))),
     )
+
+
+def _flow_cache(cache: FlowCacheReport) -> dict[str, Any]:
+    return {
+        "Enabled": not cache.reason,
+        "Reason": cache.reason or None,
+        "IPv6Reason": cache.ipv6_reason or None,
+        "Flows": cache.flows,
+        "Packets": cache.packets,
+        "RefusedPorts": [
+            {"Interface": name, "Reason": reason}
+            for name, reason in sorted(cache.refused_ports.items())
+        ],
+        "DeliveredBytes": dict(sorted(cache.delivered_bytes.items())),
+    }
 
 
 def _ipam(known: IpamStatus, plan: AddressPlan) -> Ipam:

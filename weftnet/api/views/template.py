@@ -102,8 +102,8 @@ class _Block(msgspec.Struct, frozen=True):
 
     kind: str
     value: _Value
-    body: list[_Node] = msgspec.field(default_factory=list)
-    otherwise: list[_Node] = msgspec.field(default_factory=list)
+    body: list[_Node]
+    otherwise: list[_Node]
 
 
 _Node = str | _Value | _Block
@@ -114,7 +114,7 @@ class Template:
 
     def __init__(self, text: str) -> None:
         """Parse ``text``. Raises TemplateError."""
-        self._nodes = _Parser(text).nodes()
+        self._nodes = _Parser(text).nodes()[0]
 
     def render(self, data: Any) -> str:
         """Return the template's output for ``data``. Raises RenderError."""
@@ -127,46 +127,38 @@ class _Parser:
     def __init__(self, text: str) -> None:
         self._text = text
         self._at = 0
+        self._rest = self._pieces()
 
     def _error(self, message: str) -> TemplateError:
         return TemplateError(1 + self._text.count("\n", 0, self._at), message)
 
-    def nodes(self) -> list[_Node]:
-        root: list[_Node] = []
-        current = root
-        # Each open block is paired with the node list in which parsing continues after its {{end}}.
-        open_blocks: list[tuple[_Block, list[_Node]]] = []
-        in_else: list[bool] = []
-        for piece in self._pieces():
-            if isinstance(piece, str):
-                current.append(piece)
-                continue
-            keyword = piece[0]
-            if keyword in ("range", "if"):
-                if len(open_blocks) == DEPTH_MAX:
-                    raise self._error(f"more than {DEPTH_MAX} blocks inside each other")
-                block = _Block(keyword, self._value(piece[1:], of=keyword))
-                current.append(block)
-                open_blocks.append((block, current))
-                in_else.append(False)
-                current = block.body
-            elif keyword == "else" and len(piece) == 1:
-                if not open_blocks:
-                    raise self._error("unexpected {{else}}")
-                if in_else[-1]:
-                    raise self._error("expected end; found {{else}}")
-                in_else[-1] = True
-                current = open_blocks[-1][0].otherwise
-            elif keyword == "end" and len(piece) == 1:
-                if not open_blocks:
-                    raise self._error("unexpected {{end}}")
-                current = open_blocks.pop()[1]
-                in_else.pop()
-            else:
-                current.append(self._value(piece))
-        if open_blocks:
+    def nodes(self, depth: int = 0) -> tuple[list[_Node], str]:
+        """Return the nodes up to the next ``{{else}}``, ``{{end}}`` or ``EOF``, and which it is."""
+        nodes: list[_Node] = []
+        for piece in self._rest:
+            match piece:
+                case str():
+                    nodes.append(piece)
+                case ["else" | "end" as word]:
+                    if not depth:
+                        raise self._error(f"unexpected {{{{{word}}}}}")
+                    return nodes, word
+                case ["range" | "if" as kind, *operands]:
+                    nodes.append(self._block(kind, operands, depth + 1))
+                case _:
+                    nodes.append(self._value(piece))
+        if depth:
             raise self._error("unexpected EOF")
-        return root
+        return nodes, "EOF"
+
+    def _block(self, kind: str, operands: list[str], depth: int) -> _Block:
+        if depth > DEPTH_MAX:
+            raise self._error(f"more than {DEPTH_MAX} blocks inside each other")
+        value, (body, last) = self._value(operands, of=kind), self.nodes(depth)
+        otherwise, last = self.nodes(depth) if last == "else" else ([], last)
+        if last == "else":
+            raise self._error("expected end; found {{else}}")
+        return _Block(kind, value, body, otherwise)
 
     def _pieces(self) -> Iterator[str | list[str]]:
         """Yield literal texts, trimmed next to ``{{-`` and ``-}}``, and actions as token lists."""

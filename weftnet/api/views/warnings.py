@@ -48,7 +48,7 @@ _MISLEADING: Final = (
 
 def warnings(view: NodeView) -> list[NodeWarning]:
     """Return all warnings of the node, the most severe first."""
-    found = [*view.membership.warnings, *view.service_warnings]
+    found = [*view.mesh_warnings, *view.service_warnings]
     if view.clients:
         found = _without_clients(found, view)
     found += _faulty_links(view)
@@ -87,7 +87,7 @@ def _known_hosts(view: NodeView) -> dict[str, tuple[str, str]]:
     The keys are the peer's name, its last address with port, and its IP address if no other peer
     has the same.
     """
-    remembered = {str(peer): addr for peer, addr in view.membership.remembered.items()}
+    remembered = view.membership.remembered
     nicks = [(name, NICKNAMES.of(name)) for name in remembered]
     nicks += ((str(one.peer), one.nick) for one in (view.ipam.status.shares if view.ipam else ()))
     nicks += (

@@ -27,7 +27,6 @@ from typing import Final
 import anyio
 from anyio.abc import TaskStatus
 
-from weftnet.api.node_view import MembershipView
 from weftnet.base.errors import ConfigError
 from weftnet.base.log import kv
 from weftnet.base.names import PeerName
@@ -40,6 +39,8 @@ from weftnet.contract.ipc import (
     OpenPath,
     PathRefused,
 )
+from weftnet.contract.report import Router
+from weftnet.contract.warnings import NodeWarning
 from weftnet.control.membership.configured_peers import ConfiguredPeers
 from weftnet.control.membership.data_plane import DataPlane
 from weftnet.control.membership.listed_peers import ListedPeers
@@ -155,12 +156,14 @@ class MeshService:
         """Return the numbers of peers and of connections."""
         return f"{len(self.node.peers)} peers, {self.node.connection_count} connections"
 
-    def membership(self) -> MembershipView:
-        """Return the state of the mesh for status and reports."""
+    def membership(self) -> Router:
+        """Return the state of the mesh for the report."""
+        return membership(self.node, self._peer_views)
+
+    def warnings(self) -> list[NodeWarning]:
+        """Return the warnings about peers and connections."""
         streams = self.data_plane.streams
-        streaming = () if streams is None else streams.planner.streaming
-        warnings = self._warnings.current(streaming)
-        return membership(self.node, warnings, self._peer_views)
+        return self._warnings.current(() if streams is None else streams.planner.streaming)
 
     async def run(self, *, task_status: TaskStatus[None] = anyio.TASK_STATUS_IGNORED) -> None:
         """Take part in the mesh until cancelled.

@@ -1,16 +1,17 @@
-"""Converts the state of the mesh into the records for status and report (api/node_view.py)."""
+"""Converts the state of the mesh into the records of the report."""
 
 from __future__ import annotations
 
 import sys
 import time
+from collections import Counter
 from collections.abc import Iterable
+from itertools import chain
 
-from weftnet.api.node_view import MembershipView
 from weftnet.base.names import PeerName
 from weftnet.contract.features import Feature
+from weftnet.contract.report import Router, Rows
 from weftnet.contract.status import ConnectionRecord, LinkRecord, PeerRecord
-from weftnet.contract.warnings import NodeWarning
 from weftnet.mesh.endpoints import from_topology
 from weftnet.mesh.interface import ConnectionStatus, Mesh
 from weftnet.mesh.topology.peer import Connections, Peer
@@ -65,27 +66,32 @@ class PeerViews:
             self._links[peer.name] = known
 
 
-def membership(mesh: Mesh, warnings: Iterable[NodeWarning], peers: PeerViews) -> MembershipView:
-    """Return the state of the mesh."""
-    options, own = mesh.options, mesh.connections()
-    return MembershipView(
-        protocol=mesh.versions,
+def membership(mesh: Mesh, peers: PeerViews) -> Router:
+    """Return the report's ``Router``, as far as the mesh knows it."""
+    options, own, targets = mesh.options, mesh.connections(), list(_targets(mesh))
+    established = sum(len(peer.neighbours_established) for peer in mesh.peers)
+    pending = sum(len(peer.connections) for peer in mesh.peers) - established
+    releases = {str(one.peer): "Weave Net" for one in own if Feature.CIPHERS not in one.features}
+    return Router(
+        protocol_min_version=mesh.versions[0],
+        protocol_max_version=mesh.versions[1],
         encryption=mesh.must_encrypt,
-        discovery=options.discovery,
-        targets=mesh.configured_peers(),
-        peers=peers.of(mesh),
-        connections=(*map(_connection, own), *_targets(mesh)),
-        trusted_subnets=tuple(str(subnet) for subnet in options.trusted_subnets),
-        terminations=mesh.terminations,
+        peer_discovery=options.discovery,
+        name=str(options.name),
+        nick=options.nick,
+        port=options.port,
+        peers=Rows(peers.of(mesh)),
+        connections=Rows(chain(map(_connection, own), targets)),
+        termination_count=mesh.terminations,
+        targets=Rows(mesh.configured_peers()),
+        trusted_subnets=tuple(map(str, options.trusted_subnets)),
         messages_ignored=mesh.messages_ignored,
         unicasts_lost=mesh.unicasts_lost,
-        warnings=tuple(warnings),
-        remembered=mesh.cached_addresses(),
-        is_thin=mesh.is_thin,
-        releases={
-            **{one.peer: "Weave Net" for one in own if Feature.CIPHERS not in one.features},
-            **{name: info.release for name, info in mesh.peer_infos().items()},
-        },
+        connection_states=Counter([each.state for each in own] + [each.state for each in targets]),
+        peer_connections=+Counter(established=established, pending=pending),
+        thin_mesh=mesh.is_thin,
+        remembered={str(name): address for name, address in mesh.cached_addresses().items()},
+        releases=releases | {str(name): info.release for name, info in mesh.peer_infos().items()},
     )
 
 

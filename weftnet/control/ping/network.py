@@ -93,7 +93,7 @@ class Network:
         texts = [(name, ip) for name, info in self.infos.items() for ip in info.ips]
         links = dict.fromkeys(link for peer in membership.peers for link in peer.connections)
         texts += [(link.peer, link.address) for link in links]
-        texts += membership.remembered.items()
+        texts += ((PeerName.parse(name), text) for name, text in membership.remembered.items())
         found: defaultdict[PeerName, list[Address]] = defaultdict(list)
         for name, text in dict.fromkeys(texts):
             if (address := address_in(text)) is not None and address not in found[name]:

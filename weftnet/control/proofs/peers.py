@@ -183,7 +183,7 @@ def unreached(network: Network, outcomes: dict[PeerName, Outcome]) -> dict[str, 
     found = {}
     for peer in (*silent, *absent):
         link, remembered = network.links.get(peer), network.view.membership.remembered
-        if address := address_in(link.addr if link else remembered.get(peer, "")):
+        if address := address_in(link.addr if link else remembered.get(str(peer), "")):
             found[network.label(peer)] = address
     others = (each.address for each in strangers(network) if each.address not in found.values())
     return dict(list((found | {str(each): each for each in others}).items())[:HOSTS_MAX])

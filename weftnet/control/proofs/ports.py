@@ -88,7 +88,7 @@ class _Trial:
 
     def _closed_udp(self, peer: PeerName, *, with_vxlan: bool) -> int:
         """Return a UDP port on which heartbeats are lost, or 0. VXLAN need not pass a NAT."""
-        for each in self._network.view.membership.warnings:
+        for each in self._network.view.mesh_warnings:
             if each.code is WarningCode.UDP_BLOCKED and str(peer) in each.about:
                 return self._port
         link = self._network.links.get(peer)
