@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import socket
+import os
 from ipaddress import IPv4Interface, IPv4Network
 from pathlib import Path
 
@@ -35,6 +35,7 @@ from weftnet.host.firewall.ruleset import Exposed, HostRules
 from weftnet.host.joined_bridges import join_bridges
 from weftnet.host.overlap import parse_allowed
 from weftnet.kube_pod.prepare import DROP_INS
+from weftnet.options.node import LaunchOptions
 
 RANGE = IPv4Network("10.32.0.0/12")
 WELL = (
@@ -257,9 +258,6 @@ BROKEN = [
     (STRICT, "forward policy", "fail"),
     ("iptables-legacy -L; iptables-nft -N x", "iptables", "warn"),
     (ROUTE, "overlap", "fail"),
-    (f"{NO_TAP}; ip link add vethwe-bridge type veth peer vethwe-pcap", "predecessor", "warn"),
-    (f"{NO_TAP}; ip link add vethwe-bridge type veth peer vethwe-datapath", "predecessor", "fail"),
-    ("ip link add datapath type veth peer x", "predecessor", "fail"),
 ]
 
 
@@ -313,13 +311,17 @@ def test_joined_bridges() -> None:
 
 
 @in_new_netns
-def test_a_veth_pair_that_a_router_reads_is_healthy() -> None:
-    sh(WELL)
+def test_devices_of_weave_net() -> None:
+    os.unshare(os.CLONE_NEWNS)
+    sh(f"mount --make-rprivate /; mount -t sysfs sysfs /sys; {WELL}")
     install()
+    assert found() == {}
     sh(f"{NO_TAP}; ip link add vethwe-bridge type veth peer vethwe-pcap")
-    with socket.socket(socket.AF_PACKET, socket.SOCK_RAW) as reader:
-        reader.bind(("vethwe-pcap", 3))
-        assert found() == {}
+    assert found() == {"predecessor": "warn"}
+    assert found(launch=LaunchOptions(capture="packet")) == {}
+    assert faults() == []
+    sh("ip link add datapath type veth peer x")
+    assert found() == {"predecessor": "fail"}
 
 
 @in_new_netns

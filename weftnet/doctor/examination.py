@@ -23,7 +23,7 @@ import anyio
 import msgspec
 
 from weftnet.base.address_plan import IPV4_ONLY, AddressPlan
-from weftnet.base.errors import PlatformError
+from weftnet.base.errors import ConfigError, PlatformError
 from weftnet.base.ip import Family, Network
 from weftnet.base.threads import run_in_thread
 from weftnet.base.user_namespace import in_user_namespace
@@ -53,12 +53,13 @@ from weftnet.host.firewall.firewall import try_rules
 from weftnet.host.needed_settings import kernel_tables, sysctl, warnings_of
 from weftnet.host.range_watch import range_warnings
 from weftnet.linux import kernel
-from weftnet.linux.devices import FAST_DATAPATH, PACKET_END, PORT
+from weftnet.linux.devices import PORT
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import legacy_in_use
 from weftnet.linux.packet_filter.nft_parts import Part
 from weftnet.linux.settings.forwarding import uplinks
 from weftnet.migration import leftovers
+from weftnet.migration.conflicts import check_devices
 from weftnet.options.node import LaunchOptions
 
 _REACHABLE_MS: Final = "5000"
@@ -107,8 +108,7 @@ async def _examine(options: DoctorOptions) -> list[Check]:
     checks += examine_managers(options.files, options.bridge)
     checks += await _guarded("bridge", _bridge, options)
     checks += await _guarded("joined LANs", _lans, options)
-    checks += await _guarded("predecessor", _predecessor, options)
-    checks.append(_packet_filter(options))
+    checks += [_predecessor(options), _packet_filter(options)]
     if nft.have_nft():  # these checks need nft
         if problem := nft.version_problem(await nft.version()):
             checks.append(Check("nft", WARN, problem, "upgrade nftables"))
@@ -175,8 +175,8 @@ def _privilege() -> Check:
     return Check("privilege", WARN, "not root: some checks see nothing", "run weft doctor as root")
 
 
-def _tun(device: Path = Path("/dev/net/tun")) -> Check:
-    if device.exists():
+def _tun() -> Check:
+    if (device := Path("/dev/net/tun")).exists():
         return Check("tun", OK, f"{device} is there")
     remedy = "pass it into this container" if in_user_namespace() else "modprobe tun"
     return Check(
@@ -233,26 +233,21 @@ async def _lans(options: DoctorOptions) -> list[Check]:
     return await examine_lans(overlay, has_node=options.node is not None)
 
 
-async def _predecessor(_: DoctorOptions) -> list[Check]:
-    """Check that no bridge port or datapath of a Weave Net router is left.
-
-    Weave Net's bridge and its containers' veth pairs are no fault, because a node keeps using them.
-    """
+def _predecessor(options: DoctorOptions) -> Check:
+    """Make the launch's check for devices of a Weave Net router. A running node has passed it."""
     name = "predecessor"
-    found = await run_in_thread(bridges.predecessor)
-    remedy = "stop Weave Net, then weft launch --adopt, once; containers stay attached"
-    left = [PORT] if found.pair and found.other_end != PACKET_END else []
-    left += [FAST_DATAPATH] if found.datapath else []
-    if left:
-        return [
-            Check(name, FAIL, f"{' and '.join(left)} left by Weave Net's fast datapath", remedy)
-        ]
-    if found.pair and not found.is_read:
-        detail = (
-            f"{PORT} is a veth that no process reads, of Weave Net or weft launch --capture packet"
-        )
-        return [Check(name, WARN, detail, f"if Weave Net made it: {remedy}")]
-    return [Check(name, OK, "no port of another router is left")]
+    # The first call finds only a fast datapath. The second also finds a veth pair, which a node
+    # with --capture packet may have left too.
+    for capture, state in (
+        () if options.node else (("packet", FAIL), (options.launch.capture, WARN))
+    ):
+        try:
+            check_devices(capture)
+        except ConfigError as err:
+            detail = str(err).removeprefix("--adopt: ").partition("; ")[0]
+            remedy = "stop Weave Net, then weft launch --adopt, once; containers stay attached"
+            return Check(name, state, detail, remedy)
+    return Check(name, OK, "no port of another router is left")
 
 
 def _packet_filter(options: DoctorOptions) -> Check:
@@ -330,12 +325,11 @@ async def _forward_policy(options: DoctorOptions) -> list[Check]:
 
 
 async def _overlay(options: DoctorOptions, bridge: str) -> Overlay:
-    """Describe the overlay on ``bridge``. A running node's range overrides the options' range."""
+    """Describe the overlay on ``bridge``."""
     state = await run_in_thread(bridges.read, bridge)
     networks = [each.network for each in state.addresses] if state else []
     if bridge == options.bridge:
-        running = ((options.node or {}).get("IPAM") or {}).get("Range")
-        networks += options.plan.ranges(IPv4Network(running or options.range_))
+        networks += options.plan.ranges(options.range_)
     return Overlay(bridge, tuple(networks), Family.IPV6 in options.plan.families, uplinks())
 
 

@@ -10,9 +10,10 @@ Ref: systemd.network(5), NetworkManager.conf(5); docs/protocol/packet-filter.md#
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from configparser import ConfigParser
 from configparser import Error as ConfigParserError
+from contextlib import suppress
 from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Final
@@ -24,15 +25,15 @@ from weftnet.host.files import HostFiles
 from weftnet.linux.interface_names import HOST_PREFIX
 
 _NETWORK_MANAGER: Final = "/run/NetworkManager"
-_NETWORK_MANAGER_CONF: Final = tuple(
-    Path(each, "NetworkManager", "conf.d") for each in ("/etc", "/run", "/usr/lib")
-)
+_NETWORK_MANAGER_CONF: Final = [
+    f"{at}/NetworkManager/conf.d" for at in ("/etc", "/run", "/usr/lib")
+]
 #: Written by systemd-networkd while it runs.
 _NETWORKD: Final = "/run/systemd/netif/state"
-#: A file in an earlier directory replaces one of the same name in a later one.
 _NETWORKD_CONF: Final = tuple(
     f"{each}/systemd/network" for each in ("/etc", "/run", "/usr/local/lib", "/usr/lib")
 )
+_BY_NAME: Final = "interface-name:"
 _YES: Final = ("yes", "true", "on", "1")
 _NO: Final = ("no", "false", "off", "0")
 
@@ -46,10 +47,11 @@ def _network_manager(files: HostFiles, bridge: str) -> Iterator[Check]:
     name = "NetworkManager"
     if not Path(files.path(_NETWORK_MANAGER)).exists():
         return
-    unmanaged = [spec for file in _settings(files) for spec in _unmanaged(file)]
-    for link, kind in _links(bridge):
+    main = Path(files.path("/etc/NetworkManager/NetworkManager.conf"))
+    settings = (main, *_drop_ins(files, _NETWORK_MANAGER_CONF, "*.conf"))
+    unmanaged = [spec for file in settings for spec in _unmanaged(file)]
+    for link, kind, what in _links(bridge):
         if not _is_listed(unmanaged, link, kind):
-            what = "the bridge" if link == bridge else "the ports of containers"
             yield Check(
                 name,
                 WARN,
@@ -62,22 +64,19 @@ def _network_manager(files: HostFiles, bridge: str) -> Iterator[Check]:
     yield Check(name, OK, "it leaves our links alone")
 
 
-def _links(bridge: str) -> tuple[tuple[str, str], ...]:
-    """Return the name and the link kind of a sample container port and of the bridge."""
-    return ((f"{HOST_PREFIX}1234567", "veth"), (bridge, "bridge"))
+def _links(bridge: str) -> Iterator[tuple[str, str, str]]:
+    """Yield the name, link kind and description of a sample container port and of the bridge."""
+    yield f"{HOST_PREFIX}1234567", "veth", "the ports of containers"
+    yield bridge, "bridge", "the bridge"
 
 
-def _settings(files: HostFiles) -> Iterator[Path]:
-    """Yield NetworkManager's configuration files.
-
-    A file in an earlier directory hides files of the same name in later directories.
-    """
-    yield Path(files.path(f"{_NETWORK_MANAGER_CONF[0].parent}/NetworkManager.conf"))
+def _drop_ins(files: HostFiles, directories: Iterable[str], pattern: str) -> list[Path]:
+    """List files by name. A file hides those of the same name in later directories."""
     found: dict[str, Path] = {}
-    for directory in (Path(files.path(str(each))) for each in _NETWORK_MANAGER_CONF):
-        for file in directory.glob("*.conf") if directory.is_dir() else ():
+    for directory in directories:
+        for file in Path(files.path(directory)).glob(pattern):
             found.setdefault(file.name, file)
-    yield from (file for _, file in sorted(found.items()))
+    return [file for _, file in sorted(found.items())]
 
 
 def _unmanaged(file: Path) -> Iterator[str]:
@@ -96,26 +95,22 @@ def _unmanaged(file: Path) -> Iterator[str]:
 
 def _is_listed(specs: list[str], link: str, kind: str) -> bool:
     """Return whether any of NetworkManager's device specifications ``specs`` matches the link."""
-    for spec in specs:
-        key, _, value = spec.rpartition(":")
-        pattern = value.removeprefix("=")
-        if (key == "interface-name" and fnmatchcase(link, pattern)) or spec in (
-            "*",
-            f"type:{kind}",
-        ):
-            return True
-    return False
+    names = (each.removeprefix(_BY_NAME) for each in specs if each.startswith(_BY_NAME))
+    is_named = any(fnmatchcase(link, each.removeprefix("=")) for each in names)
+    return is_named or "*" in specs or f"type:{kind}" in specs
 
 
 def _networkd(files: HostFiles, bridge: str) -> Iterator[Check]:
     if not Path(files.path(_NETWORKD)).exists():
         return
     name = "systemd-networkd"
-    networks = list(_networks(files))
-    for link, kind in _links(bridge):
+    networks: list[_Network] = []
+    for file in _drop_ins(files, _NETWORKD_CONF, "*.network"):
+        with suppress(OSError):  # such as a broken symbolic link, which it cannot read either
+            networks.append(_read(file))
+    for link, kind, what in _links(bridge):
         first = next((each for each in networks if each.matches(link, kind)), None)
         if first is not None and not first.unmanaged:
-            what = "the bridge" if link == bridge else "the ports of containers"
             yield Check(
                 name,
                 WARN,
@@ -152,19 +147,6 @@ def _fits(value: str, patterns: list[str]) -> bool:
     inverted = bool(patterns) and patterns[0].startswith("!")
     plain = [patterns[0][1:], *patterns[1:]] if inverted else patterns
     return any(fnmatchcase(value, each) for each in plain) != inverted
-
-
-def _networks(files: HostFiles) -> Iterator[_Network]:
-    """Yield all ``.network`` files in the order in which systemd-networkd tries them."""
-    found: dict[str, Path] = {}
-    for directory in (Path(files.path(each)) for each in _NETWORKD_CONF):
-        for file in directory.glob("*.network") if directory.is_dir() else ():
-            found.setdefault(file.name, file)
-    for _, file in sorted(found.items()):
-        try:
-            yield _read(file)
-        except OSError:
-            continue  # such as a broken symbolic link, which systemd-networkd cannot read either
 
 
 def _read(file: Path) -> _Network:

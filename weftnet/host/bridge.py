@@ -22,9 +22,8 @@ import msgspec
 from weftnet.base.errors import NetlinkError
 from weftnet.base.ip import Family, Interface
 from weftnet.linux import link_requests as req
-from weftnet.linux import listeners
 from weftnet.linux.addresses import LinkAddress, Mark, list_addresses
-from weftnet.linux.devices import FAST_DATAPATH, PORT
+from weftnet.linux.devices import PORT
 from weftnet.linux.link_requests import BridgeOption, PortOption
 from weftnet.linux.links import (
     find_device,
@@ -118,37 +117,6 @@ def read(bridge: str, port: str = PORT) -> BridgeState | None:
         )
 
 
-class Predecessor(msgspec.Struct, frozen=True):
-    """The traces that a Weave Net router may have left.
-
-    ``pair`` is true if the port to the router is a veth. ``other_end`` is the name of the veth's
-    other end, "" if that is not on this host; ``is_read`` is true if a packet socket is bound to
-    it. ``datapath`` is true if a device of that name exists.
-    """
-
-    pair: bool
-    other_end: str
-    is_read: bool
-    datapath: bool
-
-
-def predecessor(port: str = PORT) -> Predecessor:
-    """Check for traces of a previous Weave Net router.
-
-    Raises:
-        NetlinkError: netlink failed.
-    """
-    with RouteSocket() as host:
-        link = find_link(host, port)
-        pair = link is not None and link.kind == "veth"
-        other_end, is_read = "", False
-        if link is not None and pair and (index := link.peer_index):
-            found = find_link_of(host, index)
-            other_end = found.name if found else ""
-            is_read = listeners.is_read(index)
-        return Predecessor(pair, other_end, is_read, find_link(host, FAST_DATAPATH) is not None)
-
-
 def repair(
     bridge: str, state: BridgeState, families: Iterable[Family] = (Family.IPV4,), port: str = PORT
 ) -> list[str]:
@@ -209,21 +177,6 @@ def covers(there: Interface, address: Interface) -> bool:
     """Return whether ``there`` is the IPv6 ``address`` with the same or a shorter prefix."""
     is_same = Family.of(address) is Family.IPV6 and there.ip == address.ip
     return is_same and there.network.prefixlen <= address.network.prefixlen
-
-
-def subnets_of(interface: str, family: str) -> list[str]:
-    """List the subnets of an interface, without link-local ones; ``family`` is "ip" or "ip6".
-
-    Raises:
-        NetlinkError: netlink failed.
-    """
-    with RouteSocket() as host:
-        link = find_link(host, interface)
-        if link is None:
-            return []
-        listed = list_addresses(host, link.index, in_networks=True)
-        found = {each.address.network for each in listed if Family.of(each.address).nft == family}
-        return sorted(str(each) for each in found if not each.is_link_local)
 
 
 def global_nf_call(family: Family = Family.IPV4) -> bool:

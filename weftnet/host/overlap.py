@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from ipaddress import ip_network
+from itertools import chain, islice, zip_longest
 from typing import Final
 
 import msgspec
@@ -138,10 +139,8 @@ def find_overlap(
     range_: Network, routes: Iterable[HostRoute], allowed: Sequence[Network] = ()
 ) -> HostRoute | None:
     """Return the first route that conflicts with the range and is not within ``allowed``."""
-    for route in routes:
-        if route.conflicts_with(range_) and not is_allowed(route.network, allowed):
-            return route
-    return None
+    conflicts = (each for each in routes if each.conflicts_with(range_))
+    return next((each for each in conflicts if not is_allowed(each.network, allowed)), None)
 
 
 def check_range(
@@ -213,15 +212,8 @@ def free_ranges(
     """Find up to ``count`` ranges of a prefix length without routes, from different blocks."""
     taken = [route.network for route in routes]
     searches = [_free(block, prefix_len, taken) for block in _BLOCKS if Family.of(block) is family]
-    found: list[Network] = []
-    while searches and len(found) < count:
-        for search in list(searches):
-            candidate = next(search, None)
-            if candidate is None:
-                searches.remove(search)
-            elif len(found) < count:
-                found.append(candidate)
-    return found
+    in_turns = chain.from_iterable(zip_longest(*searches))
+    return list(islice(filter(None, in_turns), count))
 
 
 def _free(block: Network, prefix_len: int, taken: Sequence[Network]) -> Iterator[Network]:

@@ -20,8 +20,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from weftnet.base.ip import Family
 from weftnet.base.threads import run_in_thread
-from weftnet.host.bridge import subnets_of
 from weftnet.host.firewall.chain_analysis import BRIDGE, Chain, judge, third_party_chains
 from weftnet.host.firewall.chain_editors import read_table
 from weftnet.host.firewall.chain_flows import Overlay
@@ -30,6 +30,7 @@ from weftnet.host.firewall.chain_rules import ACCEPT, DESTINATION, IN, Rule, Tab
 from weftnet.host.firewall.docker_rules import TABLE as DOCKER_TABLE
 from weftnet.host.firewall.docker_rules import shielded
 from weftnet.host.firewall.third_party import Backend, converge, has_tool
+from weftnet.host.route_checks import bridge_subnets
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import legacy_tables
 
@@ -160,7 +161,10 @@ async def find_shut(overlay: Overlay, joined: Collection[str]) -> dict[str, bool
 
 
 async def _subnets(chain: Chain, joined: Collection[str]) -> _Subnets:
-    return {bridge: await run_in_thread(subnets_of, bridge, chain.family) for bridge in joined}
+    def subnets(bridge: str) -> list[str]:
+        return sorted(str(at) for at in bridge_subnets(bridge) if Family.of(at).nft == chain.family)
+
+    return {bridge: await run_in_thread(subnets, bridge) for bridge in joined}
 
 
 async def _chains(backend: Backend) -> list[Chain]:
