@@ -26,7 +26,7 @@ from weftnet.base.reconciler import failing_tasks
 from weftnet.host import bridge as bridges
 from weftnet.host.address_spec import Access, FixedAddress, FromSubnet, parse_spec, parse_specs
 from weftnet.host.firewall.ports import Port
-from weftnet.host.firewall.ruleset import Exposed
+from weftnet.host.firewall.ruleset import Exposed, HostRules
 from weftnet.host.firewall.third_party import Backend
 from weftnet.host.joined_bridges import join_bridges
 from weftnet.host.service import HostService, HostSettings
@@ -238,12 +238,12 @@ async def test_a_restart_keeps_every_rule_all_the_time() -> None:
     sh(BRIDGE)
     addresses = FakeAddresses()
     ports = {"vethwepl1": Port(addresses=(IPv4Interface("10.40.0.7/12"),))}
-    async with running(addresses, no_masq_local=True) as host:
+    async with running(addresses, fixed=HostRules(no_masq_local=True)) as host:
         await host.addresses.expose(DEFAULT)
         await host.apply_ports(ports)
         before = text()
         assert "elements = { 10.40.0.7 }" in before
-    host = HostService(HostSettings(no_masq_local=True), addresses)
+    host = HostService(HostSettings(HostRules(no_masq_local=True)), addresses)
     host.set_stored_ports(ports)
     async with anyio.create_task_group() as tasks:
         await tasks.start(host.run)
@@ -456,7 +456,7 @@ def test_too_many_specs() -> None:
 
 
 def test_settings_become_rules() -> None:
-    rules = HostSettings(bridge="b", no_masq_local=True, backend=Backend.NONE).rules()
+    rules = HostSettings(HostRules(bridge="b", no_masq_local=True), backend=Backend.NONE).rules()
     assert (rules.bridge, rules.no_masq_local) == ("b", True)
 
 

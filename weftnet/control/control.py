@@ -346,7 +346,7 @@ class Control:
             """Give the packet filter the UDP addresses of the routers that accept our frames."""
             connections = ((to.addr, to.port) for to in self.link.core.snapshot.connections)
             paths = () if plane.paths is None else plane.paths.other_ports.values()
-            host.set_routers([*connections, *paths])
+            host.filter.set_routers([*connections, *paths])
 
         plane.snapshot_changed.connect(lambda _: list_routers())
         if plane.paths is not None:
@@ -392,7 +392,7 @@ class Control:
 
     def _make_docker(self) -> DockerDriver | None:
         ipam, networks = self.ipam, self.networks
-        if ipam is None or networks is None or not self.host.settings.docker_driver:
+        if ipam is None or networks is None or not self.host.settings.fixed.docker_driver:
             return None
         from weftnet.docker.driver import DockerDriver
 

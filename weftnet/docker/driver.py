@@ -96,7 +96,7 @@ class DockerDriver:
         # The host's first accept rules must already exclude Docker's published ports. Otherwise
         # these ports would bypass the operator's rules until the driver runs.
         if self._has_docker():
-            host.expect_dockers_ports()
+            host.filter.expect_dockers_ports()
 
     async def run(self, names: NameService | None, *, task_status: TaskStatus[None]) -> None:
         """Serve Docker until cancelled. ``names`` is None if the node serves no DNS.
@@ -107,7 +107,7 @@ class DockerDriver:
             task_status.started()
             task_status = anyio.TASK_STATUS_IGNORED
             await self._wait_for_docker()
-        self._host.expect_dockers_ports()  # Docker may have appeared since the node's start
+        self._host.filter.expect_dockers_ports()  # Docker may have appeared since the node's start
         with contextlib.ExitStack() as held:
             while (sockets := self._try_sockets(held)) is None:
                 task_status.started()

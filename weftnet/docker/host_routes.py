@@ -47,7 +47,7 @@ class HostRoutes:
         self._lock = anyio.Lock()
         #: The addresses that have a host route; None while the kernel's routes are unknown.
         self._applied: set[IPv6Interface] | None = None
-        host.add_outbound(each.network for each in table.routed())
+        host.filter.add_outbound(each.network for each in table.routed())
 
     async def gateway_in(
         self, subnet: IPv4Network, ip_range: IPv4Network | None
@@ -76,7 +76,7 @@ class HostRoutes:
         async with self._lock:
             if (wanted := self._table.routed()) != self._applied:
                 if new := wanted - (self._applied or set()):
-                    self._host.add_outbound(each.network for each in new)
+                    self._host.filter.add_outbound(each.network for each in new)
                     await self.apply_rules()
                 self._applied = None
                 await run_in_thread(self._set_routes, wanted)

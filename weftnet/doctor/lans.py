@@ -79,7 +79,7 @@ async def _advertisements(bridge: str, ports: BridgePorts, *, has_node: bool) ->
     """Check whether containers can change routes of this host by router advertisements."""
     listing: nft.Listing | None = None
     if nft.have_nft():
-        listing = await nft.list_table(ruleset.BRIDGE, ruleset.table_name(bridge))
+        listing = await nft.list_table("bridge", ruleset.table_name(bridge))
     filtered = any(chain == advertisements.TO_HOST for chain, _ in nft.comments(listing))
     own = [bridge, *ports.stacked.values()]
     danger = "a container can give this host an IPv6 route"

@@ -43,7 +43,7 @@ from weftnet.host.addresses.isolated import ring_addresses_in_networks
 from weftnet.host.addresses.reconciler import AnnounceToPeers, BridgeAddresses
 from weftnet.host.firewall import missing_parts, ruleset
 from weftnet.host.firewall.bridge_netfilter import BridgeNetfilter
-from weftnet.host.firewall.firewall import FirewallStatistics, uninstall
+from weftnet.host.firewall.firewall import uninstall
 from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.ports import Port, Ports, Published
 from weftnet.host.firewall.publisher import Publisher
@@ -64,7 +64,6 @@ from weftnet.linux.event_socket import watch_rtnetlink
 from weftnet.linux.link_events import link_groups
 from weftnet.linux.packet_filter import nft, nft_parts
 from weftnet.linux.packet_filter.nft_parts import Part
-from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_HTTP_PORT, DEFAULT_PORT
 from weftnet.options.node import ControlOptions
 from weftnet.state.store import StateStore
 
@@ -103,24 +102,13 @@ class HostView(msgspec.Struct, frozen=True):
 
 
 class HostSettings(msgspec.Struct, frozen=True):
-    """The node's options for its host. :class:`HostRules` describes the fields of the same names.
+    """The node's options for its host. ``fixed`` has those that go into the packet filter's rules.
 
-    ``port_security`` makes containers send only with their own addresses. If ``packet_filter`` is
-    false, another program manages the packet filter, and the node does not touch it. With
-    ``is_routable``, as on Kubernetes, the gateways that the node makes by itself are open.
+    If ``packet_filter`` is false, another program manages the packet filter, and the node does not
+    touch it. With ``is_routable``, as on Kubernetes, the gateways that the node makes are open.
     """
 
-    bridge: str = DEFAULT_BRIDGE
-    router_port: int = DEFAULT_PORT
-    control_ports: tuple[int, ...] = (DEFAULT_HTTP_PORT,)
-    no_masq_local: bool = False
-    no_masq_cidrs: tuple[Network, ...] = ()
-    expect_npc: bool = False
-    pods_to_router: bool = False
-    docker_bridge: str = ""
-    docker_driver: bool = False
-    port_security: bool = False
-    revoked_flows: bool = False
+    fixed: HostRules = HostRules()
     backend: Backend = Backend.AUTO
     packet_filter: bool = True
     plan: AddressPlan = IPV4_ONLY
@@ -131,8 +119,7 @@ class HostSettings(msgspec.Struct, frozen=True):
         cls, options: ControlOptions, plan: AddressPlan, control_ports: tuple[int, ...]
     ) -> HostSettings:
         """Read the settings from a node's options and the environment."""
-        return cls(
-            plan=plan,
+        fixed = HostRules(
             bridge=options.bridge,
             router_port=options.port,
             control_ports=control_ports,
@@ -144,10 +131,14 @@ class HostSettings(msgspec.Struct, frozen=True):
             docker_driver=not (options.no_docker_plugin or options.kubernetes),
             port_security=options.port_security,
             revoked_flows=options.kubernetes and not options.expect_npc,
-            backend=Backend.of(os.environ),
-            packet_filter=not options.no_packet_filter,
-            is_routable=options.kubernetes,
         )
+        backend = Backend.of(os.environ)
+        return cls(fixed, backend, not options.no_packet_filter, plan, options.kubernetes)
+
+    @property
+    def bridge(self) -> str:
+        """The name of the node's bridge."""
+        return self.fixed.bridge
 
     @property
     def filters_packets(self) -> bool:
@@ -156,19 +147,9 @@ class HostSettings(msgspec.Struct, frozen=True):
 
     def rules(self) -> HostRules:
         """Return the packet filter's rules for a node without addresses or containers."""
-        return HostRules(
-            bridge=self.bridge,
+        return replace(
+            self.fixed,
             has_prefix=self.plan.prefix is not None,
-            no_masq_local=self.no_masq_local,
-            no_masq_cidrs=self.no_masq_cidrs,
-            control_ports=self.control_ports,
-            router_port=self.router_port,
-            pods_to_router=self.pods_to_router,
-            expect_npc=self.expect_npc,
-            docker_bridge=self.docker_bridge,
-            docker_driver=self.docker_driver,
-            port_security=self.port_security,
-            revoked_flows=self.revoked_flows,
             services_first=self.is_routable,
             rewrites=not in_user_namespace(),
         )
@@ -195,7 +176,8 @@ class HostService:
     ) -> None:
         self.settings = settings
         self._ranges = () if addresses is None else settings.plan.ranges(addresses.universe)
-        self._reconciler = FirewallKeeper(settings.backend, settings.bridge)
+        self.filter = FirewallKeeper(settings.rules(), settings.backend)
+        self._firewall = self.filter.own
         self.addresses = BridgeAddresses(
             settings.bridge,
             addresses,
@@ -211,11 +193,7 @@ class HostService:
         self._ports: Ports = {}
         self._admitted: dict[str, Port] = {}
         self._universe = None if addresses is None else addresses.universe
-        self._isolation: Isolation | None = None
         self._publisher = Publisher(settings.bridge)
-        self._has_docker = False
-        self._outbound: tuple[Network, ...] = ()
-        self._routers: tuple[tuple[str, int], ...] = ()
         self._other_ports: list[BridgePort] = []
         self._rules = Reconciler("apply the packet filter", self._apply_own, expected=(NftError,))
         self._bridge_check = Reconciler(
@@ -245,10 +223,10 @@ class HostService:
         #: Emitted when the result of :meth:`has_lan` may have changed.
         self.lans_changed = Signal[[]]()
         #: Emitted when the result of :meth:`can_isolate` may have changed.
-        self.filter_changed = self._reconciler.missing_changed
-        self._reconciler.restored.connect(self._publisher.rules_were_missing)
-        self._reconciler.restored.connect(self._rules.request)
-        self.flush_guard = self._reconciler.guard
+        self.filter_changed = self._firewall.missing_changed
+        self._firewall.restored.connect(self._publisher.rules_were_missing)
+        self._firewall.restored.connect(self._rules.request)
+        self.filter.changed.connect(self._rules.request)
         #: Number of settings of the bridge that had to be corrected.
         self.bridge_changes = 0
 
@@ -259,7 +237,7 @@ class HostService:
         await self.addresses.adopt(*await self._read_previous())
         async with anyio.create_task_group() as tasks:
             if self.settings.filters_packets:
-                await tasks.start(self._reconciler.run)
+                await tasks.start(self.filter.run)
             elif self.settings.packet_filter:  # Only IPTABLES_BACKEND=none has switched it off.
                 await uninstall(self.settings.bridge)
                 log.info("packet filter not managed", extra=kv(reason=BACKEND_VARIABLE))
@@ -300,12 +278,9 @@ class HostService:
     ) -> None:
         """Set the networks of all hosts. :meth:`Isolation.of` describes the arguments."""
         if self._universe is not None:
-            isolation = Isolation.of(
-                self.settings.plan, self._universe, enforced, others, closed, absent
+            self.filter.set_isolation(
+                Isolation.of(self.settings.plan, self._universe, enforced, others, closed, absent)
             )
-            if isolation != self._isolation:
-                self._isolation = isolation
-                self._rules.request()
 
     @asynccontextmanager
     async def admitting(self, name: str, port: Port) -> AsyncIterator[None]:
@@ -317,10 +292,10 @@ class HostService:
             ConfigError: the node does not manage the packet filter.
             NftError: the rules could not be applied.
         """
-        known = self._isolation
+        known = self.filter.desired.isolation
         subnet = known and next(filter(None, map(known.subnet_of, port.addresses)), None)
         # Port security would drop the announcement of a further address, and count it as spoofed.
-        is_secured = self.settings.port_security and self._ports.get(name, port) != port
+        is_secured = self.settings.fixed.port_security and self._ports.get(name, port) != port
         if not (subnet or (is_secured and port.mac)):
             yield
             return
@@ -347,14 +322,6 @@ class HostService:
             self._publisher.desired[source] = desired
             self._rules.request()
 
-    def expect_dockers_ports(self) -> None:
-        """Make the node's accept rules in third-party chains exclude Docker's published ports.
-
-        The change is applied in the background, but always before such a port gets its DNAT rule.
-        """
-        self._has_docker = True
-        self._rules.request()
-
     async def apply_published(self) -> None:
         """Apply the rules for the published ports at once.
 
@@ -372,41 +339,23 @@ class HostService:
         needed = {nft_parts.FIB[Family.of(each.address)] for each in ports}
         await self._require_parts(needed, "publish", "ports")
 
-    def add_outbound(self, subnets: Iterable[Network]) -> None:
-        """Give the containers in these subnets outbound access, without exposing the host.
-
-        The subnets are those of networks that are not isolated.
-        """
-        if (wanted := tuple(dict.fromkeys((*self._outbound, *subnets)))) != self._outbound:
-            self._outbound = wanted
-            self._rules.request()
-
-    def set_routers(self, neighbours: Iterable[tuple[str, int]]) -> None:
-        """Set the address and port of each neighbour's router, to block containers from them."""
-        usual = self.settings.router_port
-        routers = tuple(sorted({each for each in neighbours if each[1] not in (0, usual, 0xFFFF)}))
-        if routers != self._routers:
-            self._routers = routers
-            self._rules.request()
-
     def has_lan(self) -> bool:
         """Return whether a port of the bridge leads to another bridge, or to other hosts."""
         return any(port.role is not Role.GUEST for port in self._other_ports)
 
     async def rules_applied(self) -> None:
         """Wait until the node's own rules have been applied. There is no timeout."""
-        await self._reconciler.wait_applied(self.settings.bridge)
+        await self._firewall.applied.wait()
 
     def protection_problem(self) -> str:
         """Return why the node's own rules, or those of port security, are not applied; or ""."""
-        if (own := self._reconciler.firewalls.get(self.settings.bridge)) is None:
-            return ""
+        own = self._firewall
         unsecured = missing_parts.port_security_problem(own.rules, own.missing)
         return f"packet filter: {own.problem}" if own.has_failed else unsecured
 
     def can_isolate(self) -> bool:
         """Return whether this node can keep its containers out of isolated networks."""
-        return self.settings.filters_packets and Part.BRIDGE not in self._missing()
+        return self.settings.filters_packets and Part.BRIDGE not in self._firewall.missing
 
     async def require_rules(self, *, up_to_date: bool = False) -> None:
         """Ensure that the node's own rules are applied. If the last attempt failed, retry now.
@@ -422,7 +371,7 @@ class HostService:
             except NftError as err:
                 reason = f"{err}; {_REFUSING}"
                 raise NftError("apply", "the packet filter", reason, err.errno) from err
-        if self.settings.port_security:
+        if self.settings.fixed.port_security:
             await self._require_parts({Part.BRIDGE}, "enforce", "port security")
 
     async def apply_ports(self, ports: Ports) -> None:
@@ -443,19 +392,15 @@ class HostService:
 
     def view(self) -> HostView:
         """Return the current state for status, report and metrics; never waits."""
-        firewalls = self._reconciler.firewalls
-        own = firewalls.get(self.settings.bridge)
-        counted = FirewallStatistics() if own is None else own.statistics
+        firewalls, own, counted = self.filter.firewalls, self._firewall, self._firewall.statistics
         found = []
-        if own is not None and own.problem:
+        if own.problem:
             text = f"packet filter: {own.problem}"
             remedy = _REFUSING if own.has_failed else ""
             found.append(NodeWarning(WarningCode.PACKET_FILTER_FAILED, text, remedy))
-        if own is not None and (
-            text := missing_parts.port_security_problem(own.rules, own.missing)
-        ):
+        if text := missing_parts.port_security_problem(own.rules, own.missing):
             found.append(NodeWarning(WarningCode.PACKET_FILTER_FAILED, text, _UNSECURED))
-        found += missing_parts.warnings(self._missing())
+        found += missing_parts.warnings(self._firewall.missing)
         for deny in dict.fromkeys(deny for each in firewalls.values() for deny in each.denies):
             text = f"packet filter: {deny.chain}: {deny.detail}"
             found.append(NodeWarning(WarningCode.PACKET_FILTER_DENY, text, deny.remedy))
@@ -497,15 +442,11 @@ class HostService:
 
     # ---------------------------------------------------------------------------------------------
 
-    def _missing(self) -> frozenset[Part]:
-        own = self._reconciler.firewalls.get(self.settings.bridge)
-        return frozenset() if own is None else own.missing
-
     async def _require_parts(self, parts: Set[Part], operation: str, subject: str) -> None:
         """Raise NftError if the kernel lacks any of these parts of nftables."""
-        if self._missing() & parts:
-            await self._reconciler.firewalls[self.settings.bridge].probe_missing()
-        if missing := self._missing() & parts:
+        if self._firewall.missing & parts:
+            await self._firewall.probe_missing()
+        if missing := self._firewall.missing & parts:
             reason = f"{nft_parts.describe(missing)}; {missing_parts.REMEDY}"
             raise NftError(f"cannot {operation}", subject, reason)
 
@@ -522,9 +463,11 @@ class HostService:
         return bool(
             any(self._ports or not masquerade for each in routed for masquerade in each.values())
             or self.addresses.networks.joined
-            or self._outbound
+            or self.filter.desired.outbound
             or any(self._publisher.desired.values())
-            or (self._has_docker and self._ports)  # Outbound access uses a Docker bridge.
+            or (
+                self.filter.desired.has_docker and self._ports
+            )  # Outbound access uses a Docker bridge.
         )
 
     def _families(self) -> list[Family]:
@@ -537,17 +480,13 @@ class HostService:
         others = sorted(self._other_ports, key=lambda port: port.name)
         joined = self.addresses.networks.joined.values()
         return replace(
-            self.settings.rules(),
+            self.filter.desired,
             exposed=tuple(self.exposed),
             ranges=self._ranges,
             mac=self._bridge_state.mac if self._bridge_state else "",
-            has_docker=self._has_docker,
             ports={**self._ports, **self._admitted},
-            isolation=self._isolation,
             network_addresses=tuple(address for each in joined for address in each.own),
             anycast=tuple(filter(None, (each.network.gateway for each in joined if each.anycast))),
-            outbound=self._outbound,
-            other_routers=self._routers,
             joined=tuple(port.other or port.name for port in others if port.role is Role.JOIN),
             unmanaged_ports=tuple(port.name for port in others if port.role is not Role.JOIN),
             uplinks=tuple(port.name for port in others if port.role is Role.UPLINK),
@@ -556,7 +495,7 @@ class HostService:
     async def _apply_own(self) -> None:
         if self.settings.filters_packets:
             async with self._publisher.applying() as published:
-                await self._reconciler.apply(replace(self._desired_rules(), published=published))
+                await self.filter.apply(replace(self._desired_rules(), published=published))
 
     async def _apply_bridge(self, bridge: str) -> None:
         """Apply the rules of the node's bridge or of a bridge that the user created.
@@ -570,10 +509,10 @@ class HostService:
                 bridge,
                 tuple(self._routed(bridge)),
                 control_ports=(),  # The table of the node's own bridge already protects the API.
-                router_port=self.settings.router_port,
-                pods_to_router=self.settings.pods_to_router,
+                router_port=self.settings.fixed.router_port,
+                pods_to_router=self.settings.fixed.pods_to_router,
             )
-            await self._reconciler.apply(rules)
+            await self.filter.apply(rules)
 
     async def _read_previous(self) -> tuple[dict[Interface, bool | None], list[Interface]]:
         """Read back the state in the previous process's rules, before those rules are replaced.

@@ -91,7 +91,7 @@ class PolicyPart:
             partial(PodChannel, mesh.node),
             self._own_host,
         )
-        host.flush_guard.restorers.append(self.service.wait_installed)
+        host.filter.guard.restorers.append(self.service.wait_installed)
         own = self.service.denials
         self.cluster_denials = ClusterWatch(mesh.node, kube.node_cache, own.recent)
         self.queries = LiveQueries(

@@ -16,9 +16,9 @@ from weftnet.host.firewall.reconciler import FirewallKeeper
 @asynccontextmanager
 async def watched(firewall: Firewall) -> AsyncIterator[None]:
     reconciler = FirewallKeeper()
-    reconciler.firewalls[firewall.rules.bridge] = firewall
     async with anyio.create_task_group() as tasks:
         await tasks.start(reconciler.run)
+        reconciler.firewalls[firewall.rules.bridge] = firewall
         with suppress(NftError):
             await reconciler.apply(firewall.rules)
         yield

@@ -385,7 +385,9 @@ async def test_backend_none_removes_old_rules_and_installs_none() -> None:
     before = sh("nft list ruleset; iptables-legacy -S")
     await Firewall(FULL).reconcile()  # of a process before
     sh("ip link add weave type bridge")
-    host = HostService(HostSettings(no_masq_local=True, backend=third_party.Backend.NONE))
+    host = HostService(
+        HostSettings(HostRules(no_masq_local=True), backend=third_party.Backend.NONE)
+    )
     async with anyio.create_task_group() as tasks:
         await tasks.start(host.run)
         assert sh("nft list ruleset; iptables-legacy -S") == before

@@ -21,7 +21,7 @@ from weftnet.host.firewall.layout import Layout
 from weftnet.host.firewall.ports import Port, Published
 from weftnet.host.firewall.ruleset import Exposed, HostRules
 from weftnet.host.service import HostService, HostSettings
-from weftnet.linux.packet_filter import nft, nft_parts
+from weftnet.linux.packet_filter import nft, nft_parts, table_owner
 from weftnet.linux.packet_filter.nft_parts import Part
 from weftnet.linux.packet_filter.tables import transaction
 
@@ -73,7 +73,7 @@ async def test_other_rules_are_applied_and_new_parts_noticed() -> None:
     rules = replace(EXPOSED, joined=("lan",), revoked_flows=True, no_masq_local=True)
     firewall = Firewall(rules)
     with lacking("bridge", "ip6", "fib", "reject") as kernel, pytest.MonkeyPatch.context() as patch:
-        patch.setattr(nft, "_PROBE_S", 0.0)
+        patch.setattr(table_owner, "_PROBE_S", 0.0)
         await firewall.reconcile()
         assert firewall.missing == {Part.BRIDGE, Part.IPV6, Part.FIB_IPV4, Part.REJECT_IPV4}
         rules = replace(rules, ports={"vethwepl1": OPEN, "vethwepl2": MEMBER})
@@ -111,7 +111,7 @@ def test_only_members_of_isolated_networks_are_refused(part: str, option: str) -
                         pass
                 assert option in warned(host)
                 assert host.can_isolate() is (part != "bridge")
-                assert await host._reconciler.firewalls["weave"].reconcile() is False
+                assert await host.filter.own.reconcile() is False
                 kernel.lack()
                 async with host.admitting("vethwepl2", MEMBER):
                     assert "vethwepl2" in sh("nft list set bridge weave member-ports")
@@ -123,7 +123,7 @@ def test_only_members_of_isolated_networks_are_refused(part: str, option: str) -
 @in_netns
 async def test_port_security_admits_no_container_without_the_bridge_family() -> None:
     with lacking("bridge") as kernel:
-        async with serving(HostSettings(port_security=True)) as host:
+        async with serving(HostSettings(HostRules(port_security=True))) as host:
             with pytest.raises(NftError, match=r"port security: .* CONFIG_NF_TABLES_BRIDGE"):
                 await host.require_rules()
             assert "port security" in host.protection_problem()

@@ -15,7 +15,7 @@ from tests.host.firewall.tables import content
 from tests.host.netns_host import in_netns, sh
 from weftnet.base.address_plan import parse_plan
 from weftnet.contract.networks import NamedNetwork
-from weftnet.host.firewall import network_sets
+from weftnet.host.firewall import layout
 from weftnet.host.firewall.firewall import Firewall
 from weftnet.host.firewall.layout import Layout
 from weftnet.host.firewall.network_spans import Isolation, merged, solicited, without
@@ -102,19 +102,19 @@ async def test_changes_by_nft_leave_what_a_new_table_would_have():
     assert updated == [content(each) for each in ("bridge", "ip", "ip6")]
 
 
-def elements_of(contents: network_sets.Contents, rules: HostRules):
+def elements_of(contents: layout.Contents, rules: HostRules):
     return {place: each for place, each in contents.elements(rules).items() if each}
 
 
 def test_reused_elements_equal_new_ones_when_only_the_networks_change():
-    chance, contents = random.Random(1), network_sets.Contents()
+    chance, contents = random.Random(1), layout.Contents()
     ports = {
         f"vethwepl{n}": Port(f"02:00:00:00:00:0{n}", PLAN.addresses(IPv4Interface((each[9], 24))))
         for n, each in enumerate(SUBNETS[:6])
     }
     for _ in range(100):
         rules = replace(some_rules(chance, 3), ports=ports)
-        assert elements_of(contents, rules) == elements_of(network_sets.Contents(), rules)
+        assert elements_of(contents, rules) == elements_of(layout.Contents(), rules)
 
 
 def test_a_new_network_computes_only_its_own_ports():
@@ -128,8 +128,8 @@ def test_a_new_network_computes_only_its_own_ports():
         isolation = Isolation.of(PLAN, RANGE, networks)
         return HostRules(isolation=isolation, ports=ports, network_addresses=own)
 
-    contents = network_sets.Contents()
+    contents = layout.Contents()
     elements_of(contents, rules(200))
-    with mock.patch.object(network_sets, "_of_member", wraps=network_sets._of_member) as computed:
+    with mock.patch.object(layout, "of_member", wraps=layout.of_member) as computed:
         elements_of(contents, rules(201))
     assert computed.call_count == 1

@@ -16,6 +16,7 @@ from tests.waiting import until_sync
 from weftnet.base.ip import Family
 from weftnet.host.address_spec import Access
 from weftnet.host.firewall.ports import Port, Published
+from weftnet.host.firewall.ruleset import HostRules
 from weftnet.host.needed_settings import warnings_of
 from weftnet.lab.namespaces import Namespace
 from weftnet.linux.packet_filter.conntrack import delete_address_flows
@@ -75,7 +76,7 @@ def test_masquerade_in_both_directions(world: HostWithoutRouter, tool: str) -> N
 def test_local_containers_see_the_clients_address(world: HostWithoutRouter) -> None:
     pods = {each: container(world, number, each) for number, each in enumerate((POD, FAR))}
     servers = {each: world.listen(pod, each, 80) for each, pod in pods.items()}
-    served = serve(world, no_masq_local=True)
+    served = serve(world, fixed=HostRules(no_masq_local=True))
     expose(served)
 
     def seen() -> list[str | None]:
@@ -180,7 +181,7 @@ def test_containers_work_under_port_security(world: HostWithoutRouter) -> None:
         )
         for number, (each, pod) in enumerate(pods.items(), 1)
     }
-    served = serve(world, port_security=True)
+    served = serve(world, fixed=HostRules(port_security=True))
     served.call(served.service.apply_ports, ports)
     expose(served)
     world.listen(pods[FAR], "::", 80)

@@ -26,6 +26,7 @@ from tests.netns.host.hosted import (
 from tests.waiting import until_sync
 from weftnet.host.address_spec import Access
 from weftnet.host.firewall.ports import Port
+from weftnet.host.firewall.ruleset import HostRules
 from weftnet.host.joined_bridges import join_bridges
 from weftnet.host.service import HostSettings
 from weftnet.ipam.idents import EXPOSE_IDENT
@@ -156,7 +157,7 @@ def test_local_containers_see_the_clients_address(world: HostWithoutRouter) -> N
     servers = world.listen(near, POD, 80), world.listen(far, "10.40.0.10", 80)
     publish(world, 8081, f"{POD}:80")
     publish(world, 8082, "10.40.0.10:80")
-    served = world.serve(FakeAddresses(), HostSettings(no_masq_local=True))
+    served = world.serve(FakeAddresses(), HostSettings(HostRules(no_masq_local=True)))
     expose(served)
 
     def seen() -> list[str | None]:
@@ -437,7 +438,7 @@ def test_pods_do_not_reach_the_router(world: HostWithoutRouter) -> None:
     assert world.connect(world.host, GATEWAY, 6783)
     assert world.connect(world.outside, HOST, 6783)
     served.stop()
-    world.serve(FakeAddresses(), HostSettings(pods_to_router=True))
+    world.serve(FakeAddresses(), HostSettings(HostRules(pods_to_router=True)))
     check(True, True, True)
 
 
@@ -463,7 +464,7 @@ def test_a_container_sends_as_itself_only(world: HostWithoutRouter) -> None:
     pods = {number: world.container(number, f"10.32.0.{number}/12") for number in (1, 2, 3)}
     world.listen(pods[2], "10.32.0.2", 80)
     macs = {n: world.sh("ip -br link show eth0", pod).split()[2] for n, pod in pods.items()}
-    served = world.serve(settings=HostSettings(port_security=True))
+    served = world.serve(settings=HostSettings(HostRules(port_security=True)))
     ports = {
         f"vethwepl{number}": Port(mac, (IPv4Interface(f"10.32.0.{number}/12"),))
         for number, mac in macs.items()

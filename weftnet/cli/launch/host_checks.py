@@ -61,7 +61,7 @@ async def _rules_problem(options: ControlOptions) -> str:
     from weftnet.migration.leftovers import may_have_rules
 
     plan = parse_plan(options.ipalloc_range6, options.ip_families)
-    settings = HostSettings.of(options, plan, HostSettings().control_ports)
+    settings = HostSettings.of(options, plan, HostSettings().fixed.control_ports)
     if not settings.filters_packets or not await may_have_rules():
         return ""
     rules = settings.rules()

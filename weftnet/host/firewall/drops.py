@@ -16,15 +16,18 @@ from typing import Final
 import msgspec
 
 from weftnet.base.ip import Family
+from weftnet.host.firewall.expressions import IIFNAME, goto
 from weftnet.linux.packet_filter.nft import Command
-from weftnet.linux.packet_filter.nft_elements import read_packets
+from weftnet.linux.packet_filter.nft_counters import read_packets
 from weftnet.linux.packet_filter.tables import EMPTY, Set, SetOf
 
 SET: Final = "dropped"
 SETS: Final[dict[str, Set]] = {SET: (SetOf(("ifname",), timeout_s=3600, size=0), EMPTY)}
-_IIFNAME: Final = {"meta": {"key": "iifname"}}
+#: The chain of port security that counts a frame and drops it, and the statements that lead there.
+REFUSED: Final = "refused"
+REFUSE: Final[list[Command]] = [{"counter": None}, goto(REFUSED)]
 COUNT: Final[Command] = {
-    "set": {"op": "update", "elem": _IIFNAME, "set": f"@{SET}", "stmt": [{"counter": None}]}
+    "set": {"op": "update", "elem": IIFNAME, "set": f"@{SET}", "stmt": [{"counter": None}]}
 }
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from ipaddress import IPv4Network, IPv6Network
 from typing import Any, Final
 
@@ -11,6 +11,12 @@ from weftnet.base.ip import Address, Family, Network
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.linux.packet_filter.tables import Chain
 
+#: The comment and the statements of a rule.
+Rule = tuple[str, list[Any]]
+Rules = Iterator[Rule]
+
+IIFNAME: Final[Command] = {"meta": {"key": "iifname"}}
+OIFNAME: Final[Command] = {"meta": {"key": "oifname"}}
 MULTICAST: Final[dict[Family, Network]] = {
     Family.IPV4: IPv4Network("224.0.0.0/4"),
     Family.IPV6: IPv6Network("ff00::/8"),
@@ -70,12 +76,20 @@ BRIDGED: Final[list[Command]] = [
 ]
 
 
-def chain(
-    rules: Iterable[tuple[str, list[Any]]], hook: str = "", priority: int = 0, kind: str = "filter"
-) -> Chain:
+def chain(rules: Iterable[Rule], hook: str = "", priority: int = 0, kind: str = "filter") -> Chain:
     """Return a chain of rules, each given as comment and statements. A base chain has a hook."""
     hooked = {"type": kind, "hook": hook, "prio": priority, "policy": "accept"} if hook else None
     return Chain(tuple({"comment": comment, "expr": each} for comment, each in rules), hooked)
+
+
+def goto(name: str) -> Command:
+    """Return the verdict that continues in another chain, and does not come back."""
+    return {"goto": {"target": name}}
+
+
+def jump(name: str) -> Command:
+    """Return the verdict that calls another chain."""
+    return {"jump": {"target": name}}
 
 
 def match(left: Any, right: Any, op: str = "==") -> Command:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from ipaddress import ip_interface
@@ -26,6 +26,7 @@ from weftnet.base.errors import NftError, PlatformError
 from weftnet.base.ip import Family, Network
 from weftnet.base.log import kv
 from weftnet.base.signals import Signal
+from weftnet.base.threads import run_in_thread
 from weftnet.host.firewall import (
     direct_access,
     firewalld,
@@ -44,10 +45,10 @@ from weftnet.host.firewall.ruleset import Exposed, HostRules
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import legacy_in_use
 from weftnet.linux.packet_filter.nft_events import FAMILIES, TableChange
-from weftnet.linux.packet_filter.nft_parts import Part, without
+from weftnet.linux.packet_filter.nft_parts import Part
 from weftnet.linux.packet_filter.table_owner import TableOwner
-from weftnet.linux.packet_filter.table_watch import TableWatch
-from weftnet.linux.packet_filter.tables import Table, transaction
+from weftnet.linux.packet_filter.table_watch import TableWatch, delete_tables
+from weftnet.linux.packet_filter.tables import Table
 from weftnet.linux.settings.forwarding import uplinks
 from weftnet.linux.settings.ipv6 import kernel_families
 from weftnet.options.common import DEFAULT_BRIDGE
@@ -60,7 +61,7 @@ RECONCILE_S: Final = 60.0
 #: has read N rules, changes in those tables cause no new check for N / _RULES_PER_S seconds.
 _RULES_PER_S: Final = 2000
 #: The families of the node's tables.
-_FAMILIES: Final = (Family.IPV4.nft, ruleset.BRIDGE, Family.IPV6.nft)
+_FAMILIES: Final = (Family.IPV4.nft, "bridge", Family.IPV6.nft)
 
 
 async def try_rules(rules: HostRules, ranges: Iterable[Network]) -> frozenset[Part]:
@@ -73,13 +74,10 @@ async def try_rules(rules: HostRules, ranges: Iterable[Network]) -> frozenset[Pa
     """
     exposed = tuple(Exposed(ip_interface(str(each))) for each in ranges)
     rules = replace(rules, exposed=exposed, untracked=frozenset(Family))
-    commands, missing = transaction(Layout(kernel_families()).tables(rules)), nft.MissingParts()
-
-    async def check() -> None:
-        await nft.transact(without(commands, missing.parts), check=True)
-
-    await missing.attempt(check, missing_parts.optional_for(rules))
-    return missing.parts
+    owner = TableOwner("packet filter", TableWatch(rules.table, _FAMILIES))
+    tables = Layout(kernel_families()).tables(rules)
+    await owner.replace(tables, missing_parts.optional_for(rules), check=True)
+    return owner.missing
 
 
 class FirewallStatistics(msgspec.Struct):
@@ -107,6 +105,9 @@ class Firewall:
         self._layout = Layout(kernel_families())
         watch = TableWatch(rules.table, _FAMILIES)
         self._tables = TableOwner("packet filter", watch, trusts_handles=True)
+        guards = ((each, flush_rules.guard_name(rules.bridge)) for each in flush_rules.HOOKS)
+        own = (*_own_tables(rules.bridge), *_own_tables(DEFAULT_BRIDGE), *guards)
+        self._own = {(FAMILIES[family], name) for family, name in own}
         #: Emitted when tables have been restored that another program had changed.
         self.restored = Signal[[]]()
         #: The missing parts of nftables whose rules were left out. A change emits the signal below.
@@ -157,7 +158,7 @@ class Firewall:
             )
             if self._installed is None or self._installed.has_docker != rules.has_docker:
                 await self._reconcile()
-            else:
+            elif self._installed != self.rules:
                 await self._install()
 
     async def reconcile(self) -> bool:
@@ -185,21 +186,9 @@ class Firewall:
     def is_affected(self, change: TableChange) -> bool:
         """Return whether a change in another program's table calls for a check."""
         is_filtered = any(change.family == FAMILIES[each] for each in (*_FAMILIES, "inet"))
-        is_own = change.table == self.rules.table and change.family != FAMILIES["inet"]
-        return not is_own and (
+        return (change.family, change.table) not in self._own and (
             # a third-party chain may have begun to drop packets
-            (
-                change.structural
-                and is_filtered
-                and change.table
-                not in (
-                    ruleset.POLICY_TABLE,
-                    ruleset.DIVERSION_TABLE,
-                    ruleset.dns_table_name(self.rules.bridge),
-                    flush_rules.canary_name(self.rules.bridge),
-                    flush_rules.guard_name(self.rules.bridge),
-                )
-            )
+            (change.structural and is_filtered)
             or (change.table, change.chain) in self._read
             or (bool(self.rules.joined) and change.table in direct_access.TABLES)
         )
@@ -296,7 +285,7 @@ class Firewall:
             raise
         self._installed = self.rules
         self.applied.set()
-        self._set_missing(owner.missing.parts)
+        self._set_missing(owner.missing)
         if self.statistics.restored != owner.repairs:
             self.statistics.restored = owner.repairs
             self.restored.emit()
@@ -311,10 +300,8 @@ class Firewall:
 
 async def uninstall(bridge: str) -> None:
     """Remove the rules that a previous process left for a bridge; only log a failure."""
-    table = ruleset.table_name(bridge)
+    await run_in_thread(delete_tables, ruleset.table_name(bridge), _FAMILIES)
     try:
-        for family in _FAMILIES if nft.have_nft() else ():
-            await _remove_table(family, table)
         await third_party.close_chains(bridge)
         await direct_access.close(bridge)
     except NftError as err:
@@ -331,19 +318,13 @@ async def remove_rules(bridge: str, *, keep_zone: bool = False) -> list[str]:
     """
     removed: list[str] = []
     errors: list[PlatformError] = []
-    if nft.have_nft():
-        table = ruleset.table_name(bridge)
-        tables = [(family, table) for family in _FAMILIES]
-        tables += [(family, ruleset.dns_table_name(bridge)) for family in ("ip", "ip6")]
-        tables += [(family, flush_rules.canary_name(bridge)) for family in flush_rules.HOOKS]
-        if bridge == DEFAULT_BRIDGE:
-            tables += [(family, ruleset.POLICY_TABLE) for family in FAMILIES]
-            tables += [(family, ruleset.DIVERSION_TABLE) for family in ("ip", "ip6")]
-        for family, name in tables:
-            try:
-                removed += await _remove_table(family, name)
-            except PlatformError as err:
-                errors.append(err)
+    for family, name in _own_tables(bridge) if nft.have_nft() else ():
+        try:
+            if await nft.list_table(family, name) is not None:
+                await nft.transact(Table(family, name).replace())
+                removed.append(f"table {family} {name}")
+        except PlatformError as err:
+            errors.append(err)
     zone = () if keep_zone else (firewalld.forget,)
     for undo in (third_party.close_chains, direct_access.close, *zone):
         try:
@@ -355,11 +336,14 @@ async def remove_rules(bridge: str, *, keep_zone: bool = False) -> list[str]:
     return removed
 
 
-async def _remove_table(family: str, name: str) -> list[str]:
-    if await nft.list_table(family, name) is None:
-        return []
-    await nft.transact(Table(family, name).replace())
-    return [f"table {family} {name}"]
+def _own_tables(bridge: str) -> Iterator[tuple[str, str]]:
+    """Yield the family and name of each table that a node may leave for a bridge."""
+    yield from ((family, ruleset.table_name(bridge)) for family in _FAMILIES)
+    yield from ((family.nft, ruleset.dns_table_name(bridge)) for family in Family)
+    yield from ((family, flush_rules.canary_name(bridge)) for family in flush_rules.HOOKS)
+    if bridge == DEFAULT_BRIDGE:
+        yield from ((family, ruleset.POLICY_TABLE) for family in FAMILIES)
+        yield from ((family.nft, ruleset.DIVERSION_TABLE) for family in Family)
 
 
 async def tracked_families(bridge: str) -> set[Family]:

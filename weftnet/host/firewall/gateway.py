@@ -11,8 +11,8 @@ Ref: docs/protocol/packet-filter.md#the-host-and-isolated-networks.
 from __future__ import annotations
 
 import socket
-from collections.abc import Collection, Iterable, Iterator, Mapping
-from typing import Any, Final
+from collections.abc import Collection, Iterable, Mapping
+from typing import Final
 
 from weftnet.base.ip import Address, Family, Interface
 from weftnet.host.firewall.expressions import (
@@ -25,6 +25,7 @@ from weftnet.host.firewall.expressions import (
     NOT_DNATED,
     REPLY,
     RETURN,
+    Rules,
     daddr,
     match,
     meta,
@@ -36,9 +37,6 @@ from weftnet.host.firewall.network_spans import Isolation
 from weftnet.host.firewall.outbound import leaving_by
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.linux.packet_filter.tables import name_in
-
-#: Comment and statements of each rule.
-_Rules = Iterator[tuple[str, list[Any]]]
 
 #: Excludes IGMP. For the host's own IGMP reports, the kernel gives the outgoing interface as the
 #: incoming one too. So they would look like packets that are routed back to the bridge.
@@ -84,7 +82,7 @@ class Gateway:
     def _among(self, field: str, name: str = NAMED, op: str = "==") -> Command:
         return match(payload(self._family.nft, field), f"@{name_in(self._family, name)}", op)
 
-    def translated(self) -> _Rules:
+    def translated(self) -> Rules:
         """Yield the rules against DNAT from or to internal networks.
 
         They must come first in the forward chain. If DNAT sends a packet back to the bridge,
@@ -102,7 +100,7 @@ class Gateway:
             ):
                 yield f"NAT {name} an internal network", [DNATED, self._out_of, is_internal, DROP]
 
-    def forward(self, runtime_bridges: Collection[str]) -> _Rules:
+    def forward(self, runtime_bridges: Collection[str]) -> Rules:
         """Yield the rules for packets that are routed between the bridge and other interfaces.
 
         At this hook, a packet that is routed from the bridge back to the bridge looks like a
@@ -127,7 +125,7 @@ class Gateway:
         closed = (daddr(each.network, "!=") for each in self._opened)
         yield "into a network", [*inbound, *closed, DROP]
 
-    def input(self) -> _Rules:
+    def input(self) -> Rules:
         """Yield the rule that drops packets from other interfaces with a network's source address.
 
         The host would send its replies to such packets into that network.
@@ -138,7 +136,7 @@ class Gateway:
             elsewhere.insert(0, saddr(self._isolation.range_in(self._family)))
         yield "a network's address from elsewhere", [*elsewhere, self._from_named, no_route, DROP]
 
-    def from_joined(self) -> _Rules:
+    def from_joined(self) -> Rules:
         """Yield the rules that exempt isolated networks from the source NAT for joined bridges."""
         yield "from a network", [self._from_named, RETURN]
         yield "to a network", [self._to_named, RETURN]
@@ -153,7 +151,7 @@ class Gateway:
         own = None if subnet is None else self._own.get(subnet)
         return MASQUERADE if own is None else _snat(own)
 
-    def postrouting(self) -> _Rules:
+    def postrouting(self) -> Rules:
         """Yield the source NAT rules for routed packets.
 
         They come before the source NAT rules for networks that are not isolated.

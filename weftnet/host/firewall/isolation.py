@@ -32,7 +32,7 @@ import socket
 import struct
 from collections.abc import Callable, Iterator
 from ipaddress import IPv6Network
-from typing import Any, Final
+from typing import Final
 
 from weftnet.base.ip import Family
 from weftnet.host.firewall import network_sets as sets
@@ -40,8 +40,13 @@ from weftnet.host.firewall.advertisements import UNMANAGED_SET
 from weftnet.host.firewall.chain_flows import PORTS
 from weftnet.host.firewall.expressions import (
     DROP,
+    IIFNAME,
+    OIFNAME,
     RETURN,
+    Rules,
     chain,
+    goto,
+    jump,
     match,
     meta,
     payload,
@@ -56,22 +61,17 @@ from weftnet.host.firewall.network_spans import (
     span_of,
     without,
 )
-from weftnet.host.firewall.ruleset import BRIDGE, LINK_LOCAL, HostRules
+from weftnet.host.firewall.ruleset import LINK_LOCAL, HostRules
 from weftnet.host.joined_bridges import THEIR_END
 from weftnet.linux import uapi
 from weftnet.linux.devices import PORT
 from weftnet.linux.packet_filter.nft import Command
 from weftnet.linux.packet_filter.tables import Table, name_in
 
-#: Comment and statements of each rule.
-_Rules = Iterator[tuple[str, list[Any]]]
-
 #: The priority of the chains. They run after port security, and before br_netfilter applies NAT.
 _PRIORITY: Final = -240
-_IN: Final[Command] = {"meta": {"key": "iifname"}}
-_OUT: Final[Command] = {"meta": {"key": "oifname"}}
-_FROM_ROUTER, _TO_ROUTER = match(_IN, PORT), match(_OUT, PORT)
-_FROM_CLOSED, _TO_CLOSED = match(_IN, f"@{sets.CLOSED}"), match(_OUT, f"@{sets.CLOSED}")
+_FROM_ROUTER, _TO_ROUTER = match(IIFNAME, PORT), match(OIFNAME, PORT)
+_FROM_CLOSED, _TO_CLOSED = match(IIFNAME, f"@{sets.CLOSED}"), match(OIFNAME, f"@{sets.CLOSED}")
 #: The frame was sent to the host's MAC address.
 _FOR_HOST: Final = meta("pkttype", "host")
 # The kernel skips at most one or two VLAN tags when it looks for the IP header, but a receiver
@@ -136,9 +136,9 @@ def isolate(rules: HostRules) -> Table:
     kinds = dict(_kinds(isolation))
     bases = {
         "prerouting": _prerouting(rules, isolation),
-        "input": _on_bridge(rules, _IN, _goto("for-host")),
+        "input": _on_bridge(rules, IIFNAME, goto("for-host")),
         "forward": _forward(rules, isolation),
-        "output": _on_bridge(rules, _OUT, _goto("from-host")),
+        "output": _on_bridge(rules, OIFNAME, goto("from-host")),
     }
     chains = {"new-sender": _check_and_remember(isolation, "sent", sets.SENT)}
     chains["sent"] = _sent(isolation, kinds)
@@ -149,7 +149,7 @@ def isolate(rules: HostRules) -> Table:
     )
     if isolation.absent:
         chains["to-other-hosts"] = _absent(kinds, "from", "to")
-    steps: dict[str, Callable[[_Field, _Field], _Rules]] = {
+    steps: dict[str, Callable[[_Field, _Field], Rules]] = {
         "sent": _check_sender,
         "remote": _check_remote,
         "received": _check_receiver,
@@ -161,7 +161,7 @@ def isolate(rules: HostRules) -> Table:
         chains["advertised"] = _advertised(rules, isolation)
     made = {f"networks-{hook}": chain(each, hook, _PRIORITY) for hook, each in bases.items()}
     made |= {name: chain(each) for name, each in chains.items()}
-    return Table(sets=sets.empty_sets(BRIDGE, isolation), chains=made)
+    return Table(sets=sets.empty_sets(sets.BRIDGE, isolation), chains=made)
 
 
 def _kinds(isolation: Isolation) -> Iterator[tuple[str, _Kind]]:
@@ -202,18 +202,10 @@ def _discovery(isolation: Isolation, message: int) -> list[Command]:
     return [*_ICMPV6, match(_TYPE, message), match(transport_bytes(8, 12), f"0x{start.hex()}")]
 
 
-def _goto(name: str) -> Command:
-    return {"goto": {"target": name}}
-
-
-def _jump(name: str) -> Command:
-    return {"jump": {"target": name}}
-
-
 # Hooks -------------------------------------------------------------------------------------------
 
 
-def _on_bridge(rules: HostRules, port: Command, verdict: Command) -> _Rules:
+def _on_bridge(rules: HostRules, port: Command, verdict: Command) -> Rules:
     yield "the node's ports", [match(port, PORTS), match(port, f"{THEIR_END}*", "!="), verdict]
     if rules.unmanaged_ports:
         yield "unmanaged ports", [match(port, f"@{UNMANAGED_SET}"), verdict]
@@ -221,50 +213,50 @@ def _on_bridge(rules: HostRules, port: Command, verdict: Command) -> _Rules:
 
 def _remembered(isolation: Isolation, cache: str) -> Iterator[tuple[list[Command], Command, str]]:
     """Yield for each family the conditions for cacheable frames, the cache key, and the set."""
-    link = [_IN, payload("ether", "saddr"), {"meta": {"key": "pkttype"}}]
+    link = [IIFNAME, payload("ether", "saddr"), {"meta": {"key": "pkttype"}}]
     for family in isolation.families:
         ends = [payload(family.nft, each) for each in ("saddr", "daddr")]
         plain = [match(_ETHER_TYPE, family.nft)]
         if family is Family.IPV6:
             plain.append(meta("l4proto", socket.IPPROTO_ICMPV6, "!="))
-        key = {"concat": [*(link if cache == sets.SENT else [_OUT]), *ends]}
+        key = {"concat": [*(link if cache == sets.SENT else [OIFNAME]), *ends]}
         yield plain, key, f"@{name_in(family, cache)}"
 
 
-def _check_and_remember(isolation: Isolation, checks: str, cache: str) -> _Rules:
-    yield "all checks", [_jump(checks)]
+def _check_and_remember(isolation: Isolation, checks: str, cache: str) -> Rules:
+    yield "all checks", [jump(checks)]
     for plain, key, name in _remembered(isolation, cache):
         yield f"add to {name}", [*plain, {"set": {"op": "add", "elem": key, "set": name}}]
 
 
-def _prerouting(rules: HostRules, isolation: Isolation) -> _Rules:
+def _prerouting(rules: HostRules, isolation: Isolation) -> Rules:
     for plain, key, name in _remembered(isolation, sets.SENT):
         yield f"in {name}", [*plain, match(key, name), RETURN]
-    yield from _on_bridge(rules, _IN, _goto("new-sender"))
+    yield from _on_bridge(rules, IIFNAME, goto("new-sender"))
 
 
-def _to_other_hosts(isolation: Isolation) -> _Rules:
+def _to_other_hosts(isolation: Isolation) -> Rules:
     """Yield the check of frames that leave this host, whether it bridges or routes them."""
     if isolation.absent:
-        yield "custom subnets of other hosts", [_TO_ROUTER, _jump("to-other-hosts")]
+        yield "custom subnets of other hosts", [_TO_ROUTER, jump("to-other-hosts")]
 
 
-def _forward(rules: HostRules, isolation: Isolation) -> _Rules:
+def _forward(rules: HostRules, isolation: Isolation) -> Rules:
     yield from _to_other_hosts(isolation)
     for plain, key, name in _remembered(isolation, sets.RECEIVED):
-        checked = [match(_IN, PORTS), *plain]
+        checked = [match(IIFNAME, PORTS), *plain]
         yield f"no need for {name}", [_TO_ROUTER, *checked, RETURN]
         yield f"in {name}", [*checked, match(key, name), RETURN]
-    unmanaged = match(_IN, PORTS, "!=")
-    yield "other bridges", [unmanaged, match(_OUT, PORTS, "!="), RETURN]
+    unmanaged = match(IIFNAME, PORTS, "!=")
+    yield "other bridges", [unmanaged, match(OIFNAME, PORTS, "!="), RETURN]
     if rules.joined:
-        for name, port in (("from", _IN), ("to", _OUT)):
+        for name, port in (("from", IIFNAME), ("to", OIFNAME)):
             yield f"joined bridges, {name} the network", [match(port, f"{THEIR_END}*"), RETURN]
-    unknown = [match(_IN, f"@{UNMANAGED_SET}", "!=")] if rules.unmanaged_ports else []
-    yield "ports that the node has not seen yet", [unmanaged, *unknown, _jump("sent")]
+    unknown = [match(IIFNAME, f"@{UNMANAGED_SET}", "!=")] if rules.unmanaged_ports else []
+    yield "ports that the node has not seen yet", [unmanaged, *unknown, jump("sent")]
     # If DNAT sends a packet back to the bridge, br_netfilter bridges it. The rules of the ip and
     # ip6 tables check such a packet, so here it is treated like one from the host.
-    yield "translated by the host", [_FOR_HOST, _goto("from-host")]
+    yield "translated by the host", [_FOR_HOST, goto("from-host")]
     if Family.IPV6 in isolation.families:
         rename = {"mangle": {"key": _SOURCE6, "value": _REPORTER}}
         # If rules may not rewrite the source, drop the report, or it would reach other hosts'
@@ -281,10 +273,10 @@ def _forward(rules: HostRules, isolation: Isolation) -> _Rules:
 # Senders -----------------------------------------------------------------------------------------
 
 
-def _sent(isolation: Isolation, kinds: dict[str, _Kind]) -> _Rules:
+def _sent(isolation: Isolation, kinds: dict[str, _Kind]) -> Rules:
     """Yield the checks of a frame before the bridge learns its source."""
     mac = payload("ether", "saddr")
-    not_own = match({"concat": [_IN, mac]}, f"@{sets.PORT_MACS}", "!=")
+    not_own = match({"concat": [IIFNAME, mac]}, f"@{sets.PORT_MACS}", "!=")
     yield "a member's MAC", [not_own, match(mac, f"@{sets.MACS}"), DROP]
     yield "other EtherTypes", [_IS_OTHER, _FROM_CLOSED, DROP]
     yield from _external_to_internal(kinds, _FOR_HOST)
@@ -295,15 +287,15 @@ def _sent(isolation: Isolation, kinds: dict[str, _Kind]) -> _Rules:
         yield f"targets in {subnet6}", [*advertises, saddr(subnet6, "!="), DROP]
     for name, (conditions, source, _) in kinds.items():
         if name == "nd":
-            yield "advertisements", [*_discovery(isolation, _ADVERTISEMENT), _jump("advertised")]
+            yield "advertisements", [*_discovery(isolation, _ADVERTISEMENT), jump("advertised")]
             to_link = match(payload("ip6", "daddr"), {"prefix": {"addr": "ff00::", "len": 8}})
             yield "MLD", [*_MLD_REPORT, source.off_range, to_link, RETURN]
-        yield f"{name} of other hosts", [_FROM_ROUTER, *conditions, _goto(f"remote-{name}")]
-        yield name, [*conditions, _goto(f"sent-{name}")]
+        yield f"{name} of other hosts", [_FROM_ROUTER, *conditions, goto(f"remote-{name}")]
+        yield name, [*conditions, goto(f"sent-{name}")]
     yield "IPv6 without a prefix", [_FROM_CLOSED, DROP]
 
 
-def _absent(kinds: dict[str, _Kind], *ends: str) -> _Rules:
+def _absent(kinds: dict[str, _Kind], *ends: str) -> Rules:
     """Yield the rules that drop frames from or to custom subnets that only other hosts have."""
     for name, (conditions, source, to) in kinds.items():
         for end in ends if name != "nd" else ():
@@ -321,7 +313,7 @@ def _target_in(subnet: IPv6Network) -> Iterator[Command]:
         )
 
 
-def _external_to_internal(kinds: dict[str, _Kind], *for_host: Command) -> _Rules:
+def _external_to_internal(kinds: dict[str, _Kind], *for_host: Command) -> Rules:
     """Yield the rules that drop packets to an internal network from a source outside the range.
 
     By forging such a source, a container could send data out of an internal network. The host would
@@ -335,19 +327,19 @@ def _external_to_internal(kinds: dict[str, _Kind], *for_host: Command) -> _Rules
             yield f"external {name} in an internal network", [*for_host, *forged, DROP]
 
 
-def _check_sender(source: _Field, to: _Field) -> _Rules:
+def _check_sender(source: _Field, to: _Field) -> Rules:
     yield "the gateway's address", [source.among(sets.ANYCAST), DROP]
-    yield "within a network", [source.of(_IN), to.of(_IN), RETURN]
-    yield "to a router or a group", [to.off_range, source.of(_IN), RETURN]
-    yield "to the host", [_FOR_HOST, source.of(_IN), to.is_unnamed, to.among(sets.HOST), RETURN]
+    yield "within a network", [source.of(IIFNAME), to.of(IIFNAME), RETURN]
+    yield "to a router or a group", [to.off_range, source.of(IIFNAME), RETURN]
+    yield "to the host", [_FOR_HOST, source.of(IIFNAME), to.is_unnamed, to.among(sets.HOST), RETURN]
     yield "out of a network", [source.is_named, DROP]
-    yield "from a router", [source.off_range, to.is_named, to.of(_IN), RETURN]
+    yield "from a router", [source.off_range, to.is_named, to.of(IIFNAME), RETURN]
     yield "into a network", [source.off_range, to.is_named, DROP]
     yield "open frames", [_FROM_CLOSED, DROP]
     yield from _check_open_for_host(source, to)
 
 
-def _check_remote(source: _Field, to: _Field) -> _Rules:
+def _check_remote(source: _Field, to: _Field) -> Rules:
     yield "the gateway's address", [source.among(sets.ANYCAST), DROP]
     foreign = [source.among(sets.FOREIGN_RANGES), source.is_named]
     yield "within another network", [*foreign, to.is_named, DROP]
@@ -356,7 +348,7 @@ def _check_remote(source: _Field, to: _Field) -> _Rules:
     yield from _check_open_for_host(source, to)
 
 
-def _check_open_for_host(source: _Field, to: _Field) -> _Rules:
+def _check_open_for_host(source: _Field, to: _Field) -> Rules:
     yield "by the host into a network", [_FOR_HOST, *_is_intruding(source, to), DROP]
     routed = [_FOR_HOST, to.is_named, to.among(sets.HOST, "!=")]
     yield "the same from an outsider", [*routed, source.among(sets.FOREIGN_ADDRESSES), DROP]
@@ -373,7 +365,7 @@ def _is_intruding(source: _Field, to: _Field) -> list[Command]:
     ]
 
 
-def _advertised(rules: HostRules, isolation: Isolation) -> _Rules:
+def _advertised(rules: HostRules, isolation: Isolation) -> Rules:
     """Yield rules that require a neighbour advertisement's target and source to share a network.
 
     Other rules have already checked the source. These rules protect the neighbour caches that
@@ -394,18 +386,18 @@ def _advertised(rules: HostRules, isolation: Isolation) -> _Rules:
 # Receivers ---------------------------------------------------------------------------------------
 
 
-def _for_host(kinds: dict[str, _Kind]) -> _Rules:
+def _for_host(kinds: dict[str, _Kind]) -> Rules:
     yield "stacked VLAN tags", [_IS_TAGGED, _HAS_SECOND_TAG, DROP]
     yield "checked before NAT", [_FOR_HOST, RETURN]
     # Frames to 01:80:c2:00:00:0X skip the prerouting hook, so check their sender here.
-    yield "link-local groups", [_jump("sent")]
+    yield "link-local groups", [jump("sent")]
     yield from _external_to_internal(kinds)
     for name, (conditions, source, to) in kinds.items():
         intrudes = [*conditions, *_is_intruding(source, to), to.is_not_broadcast]
         yield f"{name} to the host in a network", [*intrudes, DROP]
 
 
-def _solicited_by_host(isolation: Isolation) -> _Rules:
+def _solicited_by_host(isolation: Isolation) -> Rules:
     """Yield the rule that lets the host's neighbour solicitations into custom IPv6 subnets.
 
     When the host forwards a packet, it solicits from its link-local address, which is not a named
@@ -415,32 +407,32 @@ def _solicited_by_host(isolation: Isolation) -> _Rules:
     if isolation.subnets6:
         group = _Field(payload("ip6", "daddr"), Family.IPV6, sets.SOLICITED, ((0, 0),))
         solicits = [*_ICMPV6, match(_TYPE, _SOLICITATION), saddr(LINK_LOCAL)]
-        yield "solicitations for a member", [*solicits, group.of(_OUT), RETURN]
+        yield "solicitations for a member", [*solicits, group.of(OIFNAME), RETURN]
 
 
-def _delivered(step: str, kinds: dict[str, _Kind]) -> _Rules:
-    yield "other EtherTypes", [_IS_OTHER, match(_OUT, f"@{sets.PORTS}"), DROP]
+def _delivered(step: str, kinds: dict[str, _Kind]) -> Rules:
+    yield "other EtherTypes", [_IS_OTHER, match(OIFNAME, f"@{sets.PORTS}"), DROP]
     for name, (conditions, _, _) in kinds.items():
-        yield name, [*conditions, _goto(f"{step}-{name}")]
+        yield name, [*conditions, goto(f"{step}-{name}")]
     yield "IPv6 without a prefix", [_TO_CLOSED, DROP]
 
 
-def _check_receiver(source: _Field, to: _Field) -> _Rules:
+def _check_receiver(source: _Field, to: _Field) -> Rules:
     yield "open frames of Weave Net", [_FROM_ROUTER, to.in_range, to.is_unnamed, _TO_CLOSED, DROP]
-    yield "from a member", [source.of(_OUT), RETURN]
-    yield "from a router", [source.off_range, to.is_named, to.of(_OUT), RETURN]
+    yield "from a member", [source.of(OIFNAME), RETURN]
+    yield "from a router", [source.off_range, to.is_named, to.of(OIFNAME), RETURN]
     yield from _check_open(source, to)
 
 
-def _check_hosts_receiver(source: _Field, to: _Field) -> _Rules:
+def _check_hosts_receiver(source: _Field, to: _Field) -> Rules:
     yield "the gateway's address", [_TO_ROUTER, source.among(sets.ANYCAST), DROP]
     yield "the receiver's host decides", [_TO_ROUTER, RETURN]
-    yield "to a member", [to.is_named, to.of(_OUT), RETURN]
-    yield "to a group", [to.off_range, source.of(_OUT), RETURN]
+    yield "to a member", [to.is_named, to.of(OIFNAME), RETURN]
+    yield "to a group", [to.off_range, source.of(OIFNAME), RETURN]
     yield from _check_open(source, to)
 
 
-def _check_open(source: _Field, to: _Field) -> _Rules:
+def _check_open(source: _Field, to: _Field) -> Rules:
     """Yield the rules for a frame that belongs to none of its receiver's isolated networks.
 
     A frame from a named address to an address of no isolated network may pass. If a member had sent

@@ -19,7 +19,16 @@ from collections.abc import Collection, Iterator
 from typing import Final
 
 from weftnet.base.ip import Family
-from weftnet.host.firewall.expressions import ACCEPT, MULTICAST, chain, match, payload, prefix
+from weftnet.host.firewall.expressions import (
+    ACCEPT,
+    IIFNAME,
+    MULTICAST,
+    OIFNAME,
+    chain,
+    match,
+    payload,
+    prefix,
+)
 from weftnet.host.firewall.ports import Port
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.linux.packet_filter.nft import Command
@@ -43,8 +52,6 @@ _SENDERS_KEPT_S: Final = 60
 #: Just before ebtables' filter table. br_netfilter takes over IP packets at priority -1 or 0,
 #: depending on the kernel, so a chain with one of those priorities might never see them.
 _PRIORITY: Final = -201
-_IIFNAME: Final[Command] = {"meta": {"key": "iifname"}}
-_OIFNAME: Final[Command] = {"meta": {"key": "oifname"}}
 _BEYOND_LINK: Final = match({"&": [payload("ip6", "daddr"), "ff0f::"]}, "ff02::", "!=")
 _QUERIES: Final = [
     match(payload("ip", "saddr"), "0.0.0.0"),
@@ -89,9 +96,9 @@ def drop_echoes() -> Table:
     pairs = SetOf(("ifname", "ifname"), timeout_s=_SENDERS_KEPT_S, size=0)
     statements = [
         match(payload("ip6", "daddr"), prefix(MULTICAST[Family.IPV6])),
-        match(_IIFNAME, f"{HOST_PREFIX}*"),
-        {"set": {"op": "update", "elem": {"concat": [_IIFNAME] * 2}, "set": f"@{_SENDERS_SET}"}},
-        match({"concat": [_IIFNAME, _OIFNAME]}, f"@{_SENDERS_SET}"),
+        match(IIFNAME, f"{HOST_PREFIX}*"),
+        {"set": {"op": "update", "elem": {"concat": [IIFNAME] * 2}, "set": f"@{_SENDERS_SET}"}},
+        match({"concat": [IIFNAME, OIFNAME]}, f"@{_SENDERS_SET}"),
         {"drop": None},
     ]
     echoes = chain([("IPv6 multicast to its sender", statements)], "forward", _PRIORITY)
@@ -99,9 +106,9 @@ def drop_echoes() -> Table:
 
 
 def _rule(family: Family) -> list[Command]:
-    sender = {"concat": [_OIFNAME, payload(family.nft, "saddr")]}
+    sender = {"concat": [OIFNAME, payload(family.nft, "saddr")]}
     return [
-        match(_OIFNAME, f"@{PORTS_SET}"),
+        match(OIFNAME, f"@{PORTS_SET}"),
         match(payload(family.nft, "daddr"), prefix(MULTICAST[family])),
         *([_BEYOND_LINK] if family is Family.IPV6 else []),
         match(sender, f"@{name_in(family, MEMBERS_SET)}", "!="),

@@ -4,20 +4,16 @@ The sets hold the networks' addresses, and record which bridge port is on which 
 in :mod:`weftnet.host.firewall.isolation` and :mod:`weftnet.host.firewall.gateway` look them up.
 
 The elements change with every container of the host and every network of the mesh, so they are
-computed apart from the rules. This module also collects the other elements that depend on the
-containers: those for multicast and port security, and those of the set ``LOCAL``. Sans-IO.
+computed apart from the rules. Sans-IO.
 """
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Mapping
-from typing import TYPE_CHECKING, Final
+from collections.abc import Iterable, Iterator
+from ipaddress import IPv4Address
+from typing import Final
 
-import msgspec
-
-from weftnet.base.ip import Family
-from weftnet.host.firewall import multicast, port_sets
+from weftnet.base.ip import Family, Interface
 from weftnet.host.firewall.network_spans import (
     Isolation,
     Spans,
@@ -29,10 +25,7 @@ from weftnet.host.firewall.network_spans import (
 )
 from weftnet.host.firewall.ports import Port
 from weftnet.linux.packet_filter import tables
-from weftnet.linux.packet_filter.tables import EMPTY, Element, Set, SetOf, Table, by_family, name_in
-
-if TYPE_CHECKING:
-    from weftnet.host.firewall.ruleset import HostRules
+from weftnet.linux.packet_filter.tables import EMPTY, Element, Set, SetOf, by_family, name_in
 
 #: PORTS has the ports on any isolated network. CLOSED has those that are on isolated networks only.
 PORTS, CLOSED = "member-ports", "closed-ports"
@@ -68,125 +61,54 @@ _CACHES: Final = {
     name: by_family(*link, "addr", "addr", timeout_s=1, is_cache=True)
     for name, link in ((SENT, ["ifname", "ether_addr", "pkt_type"]), (RECEIVED, ["ifname"]))
 }
-_BRIDGE: Final = "bridge"
+#: The family of the table whose rules can match the ports of a bridge.
+BRIDGE: Final = "bridge"
 
 #: The family of a table, and the name of a set in it.
-_Place = tuple[str, str]
-_Placed = tuple[_Place, Element]
-Elements = Mapping[_Place, frozenset[Element]]
+Place = tuple[str, str]
 
 
 def empty_sets(table: str, isolation: Isolation | None) -> dict[str, Set]:
     """Return the sets for isolated networks in the table of the family ``table``."""
     if isolation is None:
         return {}
-    kinds: dict[_Place, SetOf] = {
-        (_BRIDGE, PORTS): tables.PORTS,
-        (_BRIDGE, CLOSED): tables.PORTS,
-        (_BRIDGE, MACS): SetOf(("ether_addr",)),
-        (_BRIDGE, PORT_MACS): tables.PORT_MACS,
+    kinds: dict[Place, SetOf] = {
+        (BRIDGE, PORTS): tables.PORTS,
+        (BRIDGE, CLOSED): tables.PORTS,
+        (BRIDGE, MACS): SetOf(("ether_addr",)),
+        (BRIDGE, PORT_MACS): tables.PORT_MACS,
     }
     for family in isolation.families:
-        kinds[_BRIDGE, name_in(family, PORT_NETWORKS)] = tables.PORT_BLOCKS[family]
+        kinds[BRIDGE, name_in(family, PORT_NETWORKS)] = tables.PORT_BLOCKS[family]
         kinds |= {
             (at, name_in(family, one)): tables.BLOCKS[family] for at, one in _span_sets(family)
         }
     for family in isolation.families:
-        kinds |= {(_BRIDGE, name_in(family, name)): each[family] for name, each in _CACHES.items()}
+        kinds |= {(BRIDGE, name_in(family, name)): each[family] for name, each in _CACHES.items()}
     return {name: (kind, EMPTY) for (at, name), kind in kinds.items() if at == table}
 
 
-def filled(table: Table, elements: Elements) -> Table:
-    """Return ``table`` with those of ``elements`` for which it has a set."""
-    sets = {
-        name: (kind, elements.get((table.family, name), given))
-        for name, (kind, given) in table.sets.items()
-    }
-    return msgspec.structs.replace(table, sets=sets)
-
-
-def _span_sets(family: Family) -> Iterator[_Place]:
+def _span_sets(family: Family) -> Iterator[Place]:
     yield from (
-        (_BRIDGE, name)
+        (BRIDGE, name)
         for name in (NAMED, INTERNAL, FOREIGN_ADDRESSES, FOREIGN_RANGES, ANYCAST, HOST)
     )
-    yield from ((_BRIDGE, name) for name in (RANGES, ABSENT))
+    yield from ((BRIDGE, name) for name in (RANGES, ABSENT))
     yield from ((family.nft, name) for name in (NAMED, FOREIGN_ADDRESSES, INTERNAL))
     if family is Family.IPV6:
-        yield _BRIDGE, SOLICITED
+        yield BRIDGE, SOLICITED
 
 
-class Contents:
-    """Computes the elements of all sets, and reuses the results whose inputs have not changed."""
-
-    def __init__(self) -> None:
-        self._inputs: tuple[object, ...] = ()
-        self._isolation: Isolation | None = None
-        self._of_networks: Elements = {}
-        self._ports: dict[str, tuple[Port, list[_Placed]]] = {}
-        #: For each set, how many ports have each element.
-        self._counts = defaultdict[_Place, Counter[Element]](Counter)
-        self._of_ports: dict[_Place, frozenset[Element]] = {}
-
-    def elements(self, rules: HostRules) -> Elements:
-        """Return the elements for ``rules``, by the family of their table and their set's name."""
-        isolation, has_local = rules.isolation, rules.no_masq_local or bool(rules.no_masq_cidrs)
-        inputs = (rules.port_security, has_local, isolation, rules.anycast, rules.host_addresses)
-        known = self._ports
-        stale = {name for name, (port, _) in known.items() if rules.ports.get(name) is not port}
-        stale = {name for name in stale if rules.ports.get(name) != known[name][0]}
-        if self._inputs != inputs:
-            stale.update(self._affected(isolation) if self._inputs[:2] == inputs[:2] else known)
-            self._inputs, self._isolation = inputs, isolation
-            self._of_networks = {} if isolation is None else dict(_of_networks(rules, isolation))
-        changes = [(each, -1) for name in stale for each in known.pop(name)[1]]
-        for name in rules.ports.keys() - known.keys():
-            known[name] = rules.ports[name], list(_of_port(rules, name, has_local=has_local))
-            changes += ((each, 1) for each in known[name][1])
-        for (place, element), step in changes:
-            counts = self._counts[place]
-            counts[element] += step
-            if not counts[element]:
-                del counts[element]
-        self._of_ports |= {at: frozenset(self._counts[at]) for at in {at for (at, _), _ in changes}}
-        return {**self._of_networks, **self._of_ports}
-
-    def _affected(self, new: Isolation | None) -> Iterable[str]:
-        """Return the ports whose own networks are not the same in ``new``."""
-        old = self._isolation
-        if old is None or new is None or (old.plan, old.subnets6) != (new.plan, new.subnets6):
-            return self._ports
-        changed = {subnet for subnet, _ in old.subnets.items() ^ new.subnets.items()}
-        return [
-            name
-            for name, (port, _) in (self._ports.items() if changed else ())
-            if changed & {one.subnet_of(each) for one in (old, new) for each in port.addresses}
-        ]
-
-
-def _of_port(rules: HostRules, name: str, *, has_local: bool) -> Iterator[_Placed]:
-    port, isolation = rules.ports[name], rules.isolation
-    bridged = [] if isolation is None else list(_of_member(isolation, name, port))
-    if isolation is None or isolation.open_addresses(port) or not port.addresses:
-        bridged += multicast.elements_of(name, port)
-        for each in port.addresses:
-            yield (Family.of(each).nft, multicast.SUBNETS), str(each.network)
-    if rules.port_security:
-        bridged += port_sets.elements_of(name, port)
-    yield from (((_BRIDGE, at), element) for at, element in bridged)
-    if has_local:
-        yield from (((Family.of(each).nft, LOCAL), str(each.ip)) for each in port.addresses)
-
-
-def _of_networks(
-    rules: HostRules, isolation: Isolation
-) -> Iterator[tuple[_Place, frozenset[Element]]]:
-    own = (isolation.plan.ring_address(each.ip) for each in rules.host_addresses)
+def of_networks(
+    isolation: Isolation, anycast: Iterable[IPv4Address], host_addresses: Iterable[Interface]
+) -> Iterator[tuple[Place, frozenset[Element]]]:
+    """Yield each set that does not depend on the containers, with its elements."""
+    own = (isolation.plan.ring_address(each.ip) for each in host_addresses)
     ring_spans = {
         NAMED: isolation.named,
         INTERNAL: isolation.internal,
         FOREIGN_RANGES: isolation.foreign_ranges,
-        ANYCAST: singles(rules.anycast),
+        ANYCAST: singles(anycast),
         HOST: singles(filter(None, own)),
     }
     for family in isolation.families:
@@ -204,7 +126,8 @@ def _of_networks(
             yield (table, name_in(family, name)), frozenset(_intervals(family, spans[name]))
 
 
-def _of_member(isolation: Isolation, name: str, port: Port) -> Iterator[tuple[str, Element]]:
+def of_member(isolation: Isolation, name: str, port: Port) -> Iterator[tuple[str, Element]]:
+    """Yield the elements of the port ``name``, each with its set in the bridge table."""
     subnets = set(filter(None, map(isolation.subnet_of, port.addresses)))
     if not subnets:
         return

@@ -9,7 +9,7 @@ Ref: docs/protocol/packet-filter.md#closed-gateways; docs/protocol/docker.md#ipv
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from weftnet.base.ip import Address, Family, Network
 from weftnet.host.firewall.expressions import (
@@ -21,14 +21,12 @@ from weftnet.host.firewall.expressions import (
     MASQUERADE,
     NOT_DNATED,
     REPLY,
+    Rules,
     daddr,
     meta,
     saddr,
 )
 from weftnet.linux.packet_filter.nft import Command
-
-#: Comment and statements of each rule.
-_Rules = Iterator[tuple[str, list[Any]]]
 
 
 def leaving_by(bridges: Collection[str]) -> Iterator[tuple[str, Command]]:
@@ -53,7 +51,7 @@ class Outbound(NamedTuple):
     gateways: list[Network]
     exposed: list[Network]
 
-    def forward(self, runtime_bridges: Collection[str]) -> _Rules:
+    def forward(self, runtime_bridges: Collection[str]) -> Rules:
         """Yield the rules that admit only replies and published ports from other interfaces.
 
         Also drop packets from the subnets to the bridges of container runtimes, unless the packets
@@ -70,7 +68,7 @@ class Outbound(NamedTuple):
             for name, to_runtime in leaving_by(runtime_bridges):
                 yield f"from {each} to {name}", [to_runtime, *leaving, NOT_DNATED, DROP]
 
-    def postrouting(self) -> _Rules:
+    def postrouting(self) -> Rules:
         """Yield the rules that keep the subnets apart, and masquerade ``subnets``."""
         routed = meta("iifname", self.bridge)  # At this hook, a bridged packet has no iifname.
         leaving = meta("oifname", self.bridge, "!=")

@@ -20,16 +20,32 @@ bridge for others. Ref: docs/protocol/packet-filter.md#bridged-frames.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 
 from weftnet.base.ip import Family
-from weftnet.host.firewall import drops, port_sets
+from weftnet.host.firewall import drops
 from weftnet.host.firewall import port_security_ipv6 as ipv6
-from weftnet.host.firewall.expressions import DROP, chain, match, payload
+from weftnet.host.firewall.expressions import (
+    DROP,
+    IIFNAME,
+    Rules,
+    chain,
+    match,
+    payload,
+)
+from weftnet.host.firewall.ports import Port
 from weftnet.host.firewall.ruleset import HostRules
 from weftnet.linux import uapi
 from weftnet.linux.packet_filter.nft import Command
-from weftnet.linux.packet_filter.tables import PORT_ADDRESSES, Table
+from weftnet.linux.packet_filter.tables import (
+    EMPTY,
+    PORT_ADDRESSES,
+    PORT_MACS,
+    PORTS,
+    Element,
+    Set,
+    Table,
+)
 
 CHAIN: Final = "port-security"
 #: This priority puts the chain before everything else that sees bridged
@@ -42,16 +58,36 @@ _DHCP_SERVER: Final = 67
 _SETUP_GROUPS: Final = ("ff02::2", "ff02::16", "ff02::1:2")
 #: The EtherTypes of 802.1Q and 802.1ad.
 _VLAN_TAGS: Final = (uapi.ETH_P_8021Q, uapi.ETH_P_8021AD)
-_IIFNAME: Final[Command] = {"meta": {"key": "iifname"}}
+_SECURED, _MACS, _ADDRESSES, _DHCP = "secured", "own-macs", "own-addresses", "dhcp-clients"
+_SETS: Final[dict[str, Set]] = {
+    _SECURED: (PORTS, EMPTY),
+    _MACS: (PORT_MACS, EMPTY),
+    _ADDRESSES: (PORT_ADDRESSES[Family.IPV4], EMPTY),
+    _DHCP: (PORTS, EMPTY),
+}
+#: The ports with an IPv6 address. No table has this set; only its size matters.
+WITH_IPV6: Final = "with-ipv6"
+
+
+def elements_of(name: str, port: Port) -> Iterator[tuple[str, Element]]:
+    """Yield a port's elements with their sets. A port whose MAC is unknown is not restricted."""
+    if not port.mac:
+        return
+    yield _SECURED, name
+    yield _MACS, (name, port.mac)
+    for each in port.addresses:
+        yield (_ADDRESSES, (name, str(each.ip))) if each.version == 4 else (WITH_IPV6, name)
+    if not port.addresses:
+        yield _DHCP, name
 
 
 def secure(rules: HostRules) -> Table:
     """Return the sets and chains for the table of the family bridge.
 
-    A port whose MAC is not known is not restricted. The sets of ``port_sets`` are left empty.
+    The sets of :func:`elements_of` are left empty.
     """
-    sets, first = drops.SETS | port_sets.SETS, list(_rules())
-    others = {port_sets.REFUSED: list(_refused())}
+    sets, first = drops.SETS | _SETS, list(_rules())
+    others = {drops.REFUSED: list(_refused())}
     known = {name: port for name, port in sorted(rules.ports.items()) if port.mac}
     if rules.has_prefix or any(port.addresses_in(Family.IPV6) for port in known.values()):
         own = ((name, str(one)) for name, port in known.items() for one in ipv6.own_addresses(port))
@@ -62,39 +98,39 @@ def secure(rules: HostRules) -> Table:
     return Table(sets=sets, chains={CHAIN: chain(first, "prerouting", _PRIORITY)} | chains)
 
 
-def _rules() -> Iterator[tuple[str, list[Any]]]:
+def _rules() -> Rules:
     yield (
         "frames of other ports",
-        [match(_IIFNAME, f"@{port_sets.SECURED}", "!="), {"accept": None}],
+        [match(IIFNAME, f"@{_SECURED}", "!="), {"accept": None}],
     )
-    drop = port_sets.REFUSE
-    yield "frames of another's MAC", [_not_own(payload("ether", "saddr"), port_sets.MACS), *drop]
+    drop = drops.REFUSE
+    yield "frames of another's MAC", [_not_own(payload("ether", "saddr"), _MACS), *drop]
     # The kernel skips only one VLAN tag to find the IP header, but a receiver strips any number of
     # tags with VLAN ID 0. Stacked tags would therefore bypass the address checks.
     inner = {"meta": {"key": "protocol"}}
     yield "stacked VLAN tags", [match(inner, {"set": list(_VLAN_TAGS)}), *drop]
     sender = payload("arp", "saddr ether")
-    yield "ARP of another's MAC", [_not_own(sender, port_sets.MACS), *drop]
+    yield "ARP of another's MAC", [_not_own(sender, _MACS), *drop]
     claimed = payload("arp", "saddr ip")
     yield (
         "ARP of another's address",
-        [match(claimed, _UNSPECIFIED, "!="), _not_own(claimed, port_sets.ADDRESSES), *drop],
+        [match(claimed, _UNSPECIFIED, "!="), _not_own(claimed, _ADDRESSES), *drop],
     )
     source = payload("ip", "saddr")
     yield (
         "who has no address asks for one",
         [
             match(source, _UNSPECIFIED),
-            match(_IIFNAME, f"@{port_sets.DHCP}"),
+            match(IIFNAME, f"@{_DHCP}"),
             match(payload("ip", "daddr"), _BROADCAST),
             match(payload("udp", "dport"), _DHCP_SERVER),
             {"accept": None},
         ],
     )
-    yield "packets of another's address", [_not_own(source, port_sets.ADDRESSES), *drop]
+    yield "packets of another's address", [_not_own(source, _ADDRESSES), *drop]
 
 
-def _refused() -> Iterator[tuple[str, list[Any]]]:
+def _refused() -> Rules:
     """Yield the rules that drop a frame. They do not count what any host sends to set itself up."""
     yield "from no address", [match(payload("ip", "saddr"), _UNSPECIFIED), DROP]
     yield "IPv6 set-up", [match(payload("ip6", "daddr"), {"set": list(_SETUP_GROUPS)}), DROP]
@@ -103,4 +139,4 @@ def _refused() -> Iterator[tuple[str, list[Any]]]:
 
 
 def _not_own(field: Command, name: str) -> Command:
-    return match({"concat": [_IIFNAME, field]}, f"@{name}", "!=")
+    return match({"concat": [IIFNAME, field]}, f"@{name}", "!=")

@@ -6,7 +6,7 @@ sysctl and the conntrack entries that they need.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from ipaddress import IPv4Network, IPv6Network
 from typing import Any, Final
 
@@ -18,6 +18,7 @@ from weftnet.host.firewall.expressions import (
     PACKET_MARK,
     RETURN,
     TO_HOST,
+    Rules,
     daddr,
     dport,
     match,
@@ -34,9 +35,6 @@ _LOOPBACK: Final[dict[Family, Network]] = {
     Family.IPV6: IPv6Network("::1/128"),
 }
 
-#: Comment and statements of each rule.
-_Rules = Iterator[tuple[str, list[Any]]]
-
 
 def in_family(published: Iterable[Published], family: Family) -> list[Published]:
     """List the published ports whose addresses are all of one family, each once."""
@@ -47,7 +45,7 @@ def in_family(published: Iterable[Published], family: Family) -> list[Published]
     ]
 
 
-def destination_nat(published: list[Published], family: Family, hook: str) -> _Rules:
+def destination_nat(published: list[Published], family: Family, hook: str) -> Rules:
     """Yield the rules that translate published ports.
 
     As with Docker, a port is translated only while the host has its address. Another host may have
@@ -90,7 +88,7 @@ def destination_nat(published: list[Published], family: Family, hook: str) -> _R
 
 def source_nat(
     published: list[Published], family: Family, outbound: Outbound, gateway: Gateway | None
-) -> _Rules:
+) -> Rules:
     """Yield the source NAT that makes the replies of published ports return through this host.
 
     A client keeps its source address if the replies return through this host anyway. They do if the
@@ -121,14 +119,14 @@ def source_nat(
         yield f"masquerade clients of {address}", [*translated, masquerade]
 
 
-def protect_loopback(bridge: str, family: Family) -> _Rules:
+def protect_loopback(bridge: str, family: Family) -> Rules:
     """Yield the rules that keep containers from 127.0.0.0/8, which route_localnet would allow."""
     out_of = meta("iifname", bridge)
     yield "to loopback", [out_of, daddr(_LOOPBACK[family]), {"drop": None}]
     yield "from loopback", [out_of, saddr(_LOOPBACK[family]), {"drop": None}]
 
 
-def protect_proxied(addresses: Iterable[Address | None]) -> _Rules:
+def protect_proxied(addresses: Iterable[Address | None]) -> Rules:
     """Yield the rules that let only the host reach the container addresses that a proxy uses.
 
     Docker before version 28 lets other machines on the LAN route to these addresses. Such traffic
@@ -139,7 +137,7 @@ def protect_proxied(addresses: Iterable[Address | None]) -> _Rules:
         yield f"only the host reaches {address}", [daddr(address), {"drop": None}]
 
 
-def swap_mark(addresses: Iterable[Address], old: int, new: int) -> _Rules:
+def swap_mark(addresses: Iterable[Address], old: int, new: int) -> Rules:
     """Yield rules that change the mark ``old`` to ``new`` on new connections to published ports.
 
     The node's accept rules in the operator's chains do not match a DNAT connection that has a mark,

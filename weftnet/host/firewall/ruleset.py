@@ -61,8 +61,6 @@ from weftnet.linux.packet_filter.revoked_flows import MARK as REVOKED_MARK
 from weftnet.linux.packet_filter.tables import ADDRESSES, EMPTY, Element, Set, Table
 from weftnet.options.common import DEFAULT_BRIDGE, DEFAULT_HTTP_PORT, DEFAULT_PORT
 
-#: The family of the table whose rules can match the ports of a bridge.
-BRIDGE: Final = "bridge"
 #: Name and families of the tables for network policy (:mod:`weftnet.policy.kernel.layout`).
 POLICY_TABLE: Final = "weave_npc"
 #: Name of the tables that divert DNS responses to network policy. The prefix "weave-" marks them

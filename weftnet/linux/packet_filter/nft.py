@@ -9,8 +9,7 @@ import re
 import shutil
 import signal
 import subprocess
-import time
-from collections.abc import Awaitable, Callable, Sequence, Set
+from collections.abc import Callable, Sequence, Set
 from contextlib import suppress
 from typing import Any, Final
 
@@ -30,9 +29,6 @@ OLDEST: Final = (1, 0, 2)
 #: Since this version, nft stores user data in named sets that crashes older versions of nft.
 _NEW_SETS: Final = (1, 1, 2)
 _TIMEOUT_S: Final = 20.0
-#: Interval between checks whether missing parts of nftables have become available. A *part* is a
-#: table family or an expression that a kernel may be built without; see ``nft_parts.py``.
-_PROBE_S: Final = 60.0
 _STDERR_LEN_MAX: Final = 400
 _NAME: Final = "nft"
 _DENIED: Final = os.strerror(errno.EPERM)
@@ -179,44 +175,6 @@ def _may_lack_part(stderr: str) -> bool:
     return (_MISSING in stderr or _UNSUPPORTED in stderr) and not _NO_NFTABLES.search(stderr)
 
 
-class MissingParts:
-    """The optional parts of nftables that the kernel lacks, as one caller has discovered them."""
-
-    def __init__(self) -> None:
-        self.parts: frozenset[Part] = frozenset()
-        self._due_s = 0.0
-
-    async def attempt(self, change: Callable[[], Awaitable[None]], optional: Set[Part]) -> None:
-        """Run ``change``, and repeat it each time that it finds another optional part missing.
-
-        ``change`` has to read :attr:`parts`, and leave out the rules that need those parts.
-
-        Raises:
-            NftError: the change failed, and not because a part in ``optional`` is missing.
-        """
-        self.parts &= frozenset(optional)
-        while True:
-            try:
-                return await change()
-            except MissingPartsError as err:
-                if not (found := (err.parts & optional) - self.parts):
-                    raise
-                self.parts |= found
-                self._due_s = time.monotonic() + _PROBE_S
-
-    async def have_appeared(self, *, at_once: bool = False) -> bool:
-        """Probe the missing parts again, and return whether the set of missing parts has changed.
-
-        Unless ``at_once`` is set, the parts are probed at most once a minute.
-        """
-        if not self.parts or not (at_once or time.monotonic() >= self._due_s):
-            return False
-        before, self._due_s = self.parts, time.monotonic() + _PROBE_S
-        with suppress(NftError):
-            self.parts = await find_missing(before)
-        return self.parts != before
-
-
 async def _execute(
     commands: Sequence[Command], *options: str, netns: Netns | None = None
 ) -> tuple[int, str, str]:
@@ -239,20 +197,21 @@ async def list_chains(of_type: str = "") -> Listing:
     Raises:
         NftError: the kernel has no nftables, or this process lacks the privilege.
     """
-    return [{"chain": each} for each in await _ask_kernel(dump_chains, of_type)]
+    return [{"chain": each} for each in await ask_kernel(dump_chains, of_type)]
 
 
 async def list_rules(family: str, table: str, chain: str = "") -> list[KernelRule]:
     """List the rules of a table or chain through netlink. May raise NftError."""
-    return await _ask_kernel(dump_rules, family, table, chain)
+    return await ask_kernel(dump_rules, family, table, chain)
 
 
 async def is_owned(family: str, table: str) -> bool:
     """Return whether a table has an owner, which alone can change it. May raise NftError."""
-    return await _ask_kernel(has_owner, family, table)
+    return await ask_kernel(has_owner, family, table)
 
 
-async def _ask_kernel[T](request: Callable[..., T], *names: str) -> T:
+async def ask_kernel[T](request: Callable[..., T], *names: str) -> T:
+    """Make a blocking netlink request in a thread, and raise its failure as NftError."""
     try:
         return await run_in_thread(request, *names)
     except PermissionError as err:

@@ -9,7 +9,7 @@ Ref: Linux include/uapi/linux/netfilter/nf_tables.h.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
@@ -27,7 +27,6 @@ from weftnet.linux.packet_filter.nft_events import FAMILIES, request_generation
 
 _GET_TABLE: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETTABLE
 _GET_CHAINS: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETCHAIN
-_GET_RULES: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETRULE
 _GET_SET: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETSET
 _GET_ELEMENTS: Final = uapi.NFNL_SUBSYS_NFTABLES << 8 | uapi.NFT_MSG_GETSETELEM
 #: The encoded names of the expressions in a set's elements that count packets to match them.
@@ -132,19 +131,23 @@ class KernelRule(msgspec.Struct, frozen=True, gc=False):
 
 def dump_rules(family: str, table: str, chain: str = "") -> list[KernelRule]:
     """List the rules of a table, or of one chain, in their order. Blocks, and may raise OSError."""
-    request = _address(family, table) + (attribute(uapi.NFTA_RULE_CHAIN, chain) if chain else b"")
-    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
-        rules = (
-            read_attributes(one[_ATTRIBUTES_AT:]) for one in kernel.stream(_GET_RULES, request)
+    of_chain = attribute(uapi.NFTA_RULE_CHAIN, chain) if chain else b""
+    return [
+        KernelRule(
+            text_of(one[uapi.NFTA_RULE_CHAIN]),
+            int.from_bytes(one[uapi.NFTA_RULE_HANDLE]),
+            one.get(uapi.NFTA_RULE_EXPRESSIONS, b""),
         )
-        return [
-            KernelRule(
-                text_of(one[uapi.NFTA_RULE_CHAIN]),
-                int.from_bytes(one[uapi.NFTA_RULE_HANDLE]),
-                one.get(uapi.NFTA_RULE_EXPRESSIONS, b""),
-            )
-            for one in rules
-        ]
+        for one in dump(uapi.NFT_MSG_GETRULE, family, table, of_chain)
+    ]
+
+
+def dump(kind: int, family: str, table: str, more: bytes) -> Iterator[dict[int, bytes]]:
+    """Yield the attributes of each object of a table, for a request ``NFT_MSG_GET*``."""
+    with NetlinkSocket(uapi.NETLINK_NETFILTER) as kernel:
+        request = _address(family, table) + more
+        for message in kernel.stream(uapi.NFNL_SUBSYS_NFTABLES << 8 | kind, request):
+            yield read_attributes(message[_ATTRIBUTES_AT:])
 
 
 def stateful_name(data: bytes) -> str:
@@ -175,35 +178,27 @@ def has_chain(family: str, table: str, chain: str) -> bool:
 
 def has_owner(family: str, table: str) -> bool:
     """Return whether a table has the flag "owner". This call blocks, and may raise OSError."""
-    return bool(
-        int.from_bytes(_read_table(family, table).get(uapi.NFTA_TABLE_FLAGS, b""))
-        & uapi.NFT_TABLE_F_OWNER
-    )
+    return bool(_flags(family, table) & uapi.NFT_TABLE_F_OWNER)
 
 
 def is_dormant(family: str, table: str) -> bool:
-    """Return whether a table is dormant, so that no packet enters its chains.
-
-    This call blocks, and may raise OSError.
-    """
-    return bool(
-        int.from_bytes(_read_table(family, table).get(uapi.NFTA_TABLE_FLAGS, b""))
-        & uapi.NFT_TABLE_F_DORMANT
-    )
+    """Return whether a table is dormant, so that no packet enters it. Blocks; may raise OSError."""
+    return bool(_flags(family, table) & uapi.NFT_TABLE_F_DORMANT)
 
 
-def read_handles(family: str, table: str, chains: Iterable[str] = ("",)) -> list[int]:
-    """List the handle of a table, followed by the handles of its rules.
+def _flags(family: str, table: str) -> int:
+    return int.from_bytes(_read_table(family, table).get(uapi.NFTA_TABLE_FLAGS, b""))
 
-    ``chains`` limits the rules to those chains. The list is empty if the table does not exist. This
-    call blocks, and may raise OSError.
+
+def read_handles(family: str, table: str) -> list[int]:
+    """List the handle and the flags of a table, followed by the handles of its rules.
+
+    The list is empty if the table does not exist. This call blocks, and may raise OSError.
     """
     if not (found := _read_table(family, table)):
         return []
-    return [
-        int.from_bytes(found[uapi.NFTA_TABLE_HANDLE]),
-        *(one.handle for each in chains for one in dump_rules(family, table, each)),
-    ]
+    own = (int.from_bytes(found[each]) for each in (uapi.NFTA_TABLE_HANDLE, uapi.NFTA_TABLE_FLAGS))
+    return [*own, *(each.handle for each in dump_rules(family, table))]
 
 
 def _read_table(family: str, table: str) -> dict[int, bytes]:

@@ -16,6 +16,7 @@ import logging
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence, Set
+from contextlib import suppress
 from typing import Final
 
 from weftnet.base.errors import NftError
@@ -33,6 +34,8 @@ log = logging.getLogger(__name__)
 #: This many repairs within _REPAIRS_WITHIN_S mean that another program keeps reverting them.
 _REPAIRS_MAX: Final = 20
 _REPAIRS_WITHIN_S: Final = 120.0
+#: Interval between checks whether missing parts of nftables have become available.
+_PROBE_S: Final = 60.0
 
 
 class TableOwner:
@@ -60,7 +63,9 @@ class TableOwner:
         self._trusts_handles = trusts_handles
         #: The tables in the kernel; None if they are unknown, and will be replaced.
         self.present: Sequence[Table] | None = None
-        self.missing = nft.MissingParts()
+        #: The optional parts of nftables that the kernel lacks; see :mod:`.nft_parts`.
+        self.missing: frozenset[Part] = frozenset()
+        self._probe_at = 0.0
         self._is_damaged = False
         #: How often the tables were restored after another program had changed them.
         self.repairs = 0
@@ -86,9 +91,15 @@ class TableOwner:
         return bool(damage)
 
     async def probe_missing(self, *, at_once: bool = False) -> None:
-        """Have the tables replaced if a missing part of nftables has become available."""
-        if await self.missing.have_appeared(at_once=at_once):
-            self.present = None
+        """Have the tables replaced if a missing part of nftables has become available.
+
+        Unless ``at_once`` is set, the parts are probed at most once a minute.
+        """
+        if self.missing and (at_once or time.monotonic() >= self._probe_at):
+            self._probe_at = time.monotonic() + _PROBE_S
+            with suppress(NftError):
+                if (missing := await nft.find_missing(self.missing)) != self.missing:
+                    self.missing, self.present = missing, None
 
     async def install(self, wanted: Sequence[Table], optional: Set[Part]) -> None:
         """Give the kernel these tables, without the rules that need a missing ``optional`` part.
@@ -98,9 +109,9 @@ class TableOwner:
         """
         self.poll()
         present, self.present = self.present, None
-        if not (present and self.missing.parts <= optional and await self._update(present, wanted)):
+        if not (present and self.missing <= optional and await self._update(present, wanted)):
             self._is_damaged |= self.poll() and present is not None
-            await self.missing.attempt(lambda: self.transact(wanted), optional)
+            await self.replace(wanted, optional)
         for table in wanted:
             for live in table.changed_sets():
                 live.commit()
@@ -111,12 +122,33 @@ class TableOwner:
             fields = kv(reason="changed by another program", attempt=self.repairs)
             log.warning(f"{self._subject} restored", extra=fields)  # noqa: G004  a fixed text
 
-    async def transact(self, wanted: Sequence[Table], present: Sequence[Table] = ()) -> None:
+    async def replace(
+        self, wanted: Sequence[Table], optional: Set[Part], *, check: bool = False
+    ) -> None:
+        """Replace tables, and try again whenever a further ``optional`` part proves missing.
+
+        With ``check``, the kernel commits nothing. May raise NftError.
+        """
+        self.missing &= optional
+        while True:
+            try:
+                return await self.transact(wanted, check=check)
+            except nft.MissingPartsError as err:
+                if not (found := (err.parts & optional) - self.missing):
+                    raise
+                self.missing |= found
+                self._probe_at = time.monotonic() + _PROBE_S
+
+    async def transact(
+        self, wanted: Sequence[Table], present: Sequence[Table] = (), *, check: bool = False
+    ) -> None:
         """Have ``nft`` turn ``present`` into ``wanted``, or replace them. May raise NftError."""
-        missing = self.missing.parts
-        if commands := await run_in_thread(
-            lambda: self._reduce(transaction(wanted, present), missing)
-        ):
+        commands = await run_in_thread(
+            lambda: self._reduce(transaction(wanted, present), self.missing)
+        )
+        if check:
+            await nft.transact(commands, check=True)
+        elif commands:
             with self._watch.changing():
                 await nft.transact(commands)
             if self._trusts_handles:
@@ -136,7 +168,7 @@ class TableOwner:
 
     def _write_elements(self, present: Sequence[Table], wanted: Sequence[Table]) -> bool:
         """Write the difference by netlink; return False if it needs ``nft``. This call blocks."""
-        lacking = {each.family for each in self.missing.parts if not each.keys}
+        lacking = {each.family for each in self.missing if not each.keys}
         changes = {}
         for before, table in zip(present, wanted, strict=True):
             if (messages := table.element_changes(before)) is None or not self._watch.kernel:

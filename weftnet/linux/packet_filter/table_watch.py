@@ -17,7 +17,7 @@ from enum import IntEnum
 
 from weftnet.linux import uapi
 from weftnet.linux.netlink import NetlinkSocket
-from weftnet.linux.packet_filter.nft_chains import is_dormant, read_handles
+from weftnet.linux.packet_filter.nft_chains import read_handles
 from weftnet.linux.packet_filter.nft_events import (
     FAMILIES,
     NftEvents,
@@ -106,10 +106,7 @@ class TableWatch:
 
     def _read_handles(self) -> list[list[int]] | None:
         with suppress(OSError):
-            return [
-                [] if is_dormant(family, self.name) else read_handles(family, self.name)
-                for family in self._families.values()
-            ]
+            return [read_handles(family, self.name) for family in self._families.values()]
         return None
 
 

@@ -37,8 +37,8 @@ from weftnet.kube_api.api import Api
 from weftnet.kube_api.store import ApiSource, ApiStore
 from weftnet.kube_api.watching import reflect
 from weftnet.linux.packet_filter.conntrack import flow_ends
-from weftnet.linux.packet_filter.nft_counters import read_counters
-from weftnet.linux.packet_filter.nft_elements import read_packets
+from weftnet.linux.packet_filter.nft import ask_kernel
+from weftnet.linux.packet_filter.nft_counters import list_counters, read_packets
 from weftnet.linux.packet_filter.table_watch import delete_tables
 from weftnet.linux.packet_filter.tables import name_in
 from weftnet.policy.domains import resolvers
@@ -274,7 +274,7 @@ class DomainService:
         """
         if self._interception is not None:
             tables = self._interception.families
-            found = [await read_counters(each.nft, DIVERSION_TABLE) for each in tables]
+            found = [await ask_kernel(list_counters, each.nft, DIVERSION_TABLE) for each in tables]
             self._over_limit = sum(each.get(UNREAD, 0) for each in found)
 
     def warnings(self) -> Iterator[NodeWarning]:

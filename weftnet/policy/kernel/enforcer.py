@@ -21,12 +21,12 @@ from weftnet.base.threads import run_in_thread
 from weftnet.base.trigger import Notification
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.nft_chains import dump_chains, dump_rules
-from weftnet.linux.packet_filter.nft_counters import read_counters
+from weftnet.linux.packet_filter.nft_counters import list_counters
 from weftnet.linux.packet_filter.nft_events import NftEvents
 from weftnet.linux.packet_filter.nft_parts import Part
 from weftnet.linux.packet_filter.table_owner import TableOwner
 from weftnet.linux.packet_filter.table_watch import TableWatch
-from weftnet.linux.packet_filter.tables import Table, transaction
+from weftnet.linux.packet_filter.tables import Table
 from weftnet.policy.kernel.layout import (
     BRIDGED,
     NAME,
@@ -81,7 +81,7 @@ class Enforcer:
     @property
     def missing(self) -> frozenset[Part]:
         """The nftables features that the kernel lacks. Rules that need them are left out."""
-        return self._owner.missing.parts
+        return self._owner.missing
 
     async def probe_missing(self, *, at_once: bool = False) -> None:
         """Check whether missing nftables features have appeared, and if so install their rules.
@@ -120,10 +120,7 @@ class Enforcer:
         """
         try:
             async with self._lock:
-                commands = await run_in_thread(
-                    lambda: reduced(transaction(compute()), self.missing)
-                )
-                await nft.transact(commands, check=True)
+                await self._owner.transact(await run_in_thread(compute), check=True)
         except NftError as err:
             if err.operation == "run" and err.errno:
                 raise
@@ -155,7 +152,7 @@ class Enforcer:
         found = Counter[str]()
         for table in self._owner.present or ():
             if table.counters and not (table.family == BRIDGED and Part.BRIDGE in self.missing):
-                found.update(await read_counters(table.family, NAME))
+                found.update(await nft.ask_kernel(list_counters, table.family, NAME))
         return dict(found)
 
     async def watch(self) -> None:

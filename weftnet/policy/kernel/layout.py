@@ -36,7 +36,17 @@ from typing import Final
 import msgspec
 
 from weftnet.base.ip import Family, Network, pack
-from weftnet.host.firewall.expressions import MULTICAST, match, payload, prefix
+from weftnet.host.firewall.expressions import (
+    ACCEPT,
+    IIFNAME,
+    MULTICAST,
+    OIFNAME,
+    goto,
+    jump,
+    match,
+    payload,
+    prefix,
+)
 from weftnet.host.firewall.ruleset import POLICY_FAMILIES, POLICY_TABLE
 from weftnet.linux.devices import PORT as ROUTER_PORT
 from weftnet.linux.packet_filter.nft import Command
@@ -77,13 +87,10 @@ _FILTER: Final = -5
 _INPUT_FILTER: Final = 105
 #: This priority is just before the filter table of ebtables.
 _BRIDGE_FILTER: Final = -201
-_IIFNAME: Final[Command] = {"meta": {"key": "iifname"}}
-_OIFNAME: Final[Command] = {"meta": {"key": "oifname"}}
-_ACCEPT: Final[Command] = {"accept": None}
 _DROP: Final[list[Command]] = [{"counter": None}, {"drop": None}]
 _NOT_FROM_HOST: Final = match({"fib": {"result": "type", "flags": ["saddr"]}}, "local", "!=")
 _ETHER_TYPE: Final = payload("ether", "type")
-_FROM_POD, _TO_POD = (match(end, f"@{_PORTS_SET}") for end in (_IIFNAME, _OIFNAME))
+_FROM_POD, _TO_POD = (match(end, f"@{_PORTS_SET}") for end in (IIFNAME, OIFNAME))
 _LINK_LOCAL: Final = prefix(IPv6Network("fe80::/10"))
 _MULTICAST: Final = prefix(IPv6Network("ff00::/8"))
 #: The unspecified, loopback and IPv4-mapped addresses.
@@ -91,14 +98,14 @@ _SPECIAL: Final = prefix(IPv6Network("::/80"))
 _DISCOVERY: Final = "discovery"
 _TO_DISCOVERY: Final[list[Command]] = [
     match({"meta": {"key": "l4proto"}}, socket.IPPROTO_ICMPV6),
-    {"jump": {"target": _DISCOVERY}},
+    jump(_DISCOVERY),
 ]
 #: Accept IGMP, by which multicast routers learn a pod's groups. Like MLD, it is never routed.
 _IGMP: Final[list[Command]] = [
     match(payload("ip", "protocol"), 2),
     match(payload("ip", "ttl"), 1),
     match(DADDR[Family.IPV4], prefix(MULTICAST[Family.IPV4])),
-    _ACCEPT,
+    ACCEPT,
 ]
 
 _Rule = list[Command]
@@ -153,7 +160,7 @@ def _without_match(command: Command, unwanted: Command) -> Command:
 def routed_table(content: Table, entries: Entries, pods: Collection[LocalPod]) -> Table:
     """Add base chains and verdict maps to ``content``, the policies' part of the inet table."""
     sets, chains = dict(content.sets), dict(content.chains)
-    known = [[match({"ct": {"key": "state"}}, ["established", "related"], "in"), _ACCEPT]]
+    known = [[match({"ct": {"key": "state"}}, ["established", "related"], "in"), ACCEPT]]
     no_pods: list[_Rule] = []
     for family in (families := _families(entries)):
         addresses = [address for pod in pods for address in pod.addresses_in(family)]
@@ -163,7 +170,7 @@ def routed_table(content: Table, entries: Entries, pods: Collection[LocalPod]) -
         )
         # two comparisons let VXLAN, and most other host traffic, skip all lookups
         around = prefix(_enclosing_network(addresses))
-        no_pods.append([*(match(end[family], around, "!=") for end in (SADDR, DADDR)), _ACCEPT])
+        no_pods.append([*(match(end[family], around, "!=") for end in (SADDR, DADDR)), ACCEPT])
     if Family.IPV4 in families:
         known.append(_IGMP)
     if Family.IPV6 in families:
@@ -225,7 +232,7 @@ def bridged_table(
         sets[name_in(family, _OWN_SET)] = PORT_ADDRESSES[family], frozenset(own)
         if lacking := [pod for pod in enforced if family not in pod.families]:
             sets[name := f"without-{family.nft}"] = _ports(lacking)
-            drops = [[_is(family), match(end, f"@{name}"), *_DROP] for end in (_IIFNAME, _OIFNAME)]
+            drops = [[_is(family), match(end, f"@{name}"), *_DROP] for end in (IIFNAME, OIFNAME)]
             forward += drops
             arriving += drops[:1]
     not_ip, not_arp = (match(_ETHER_TYPE, each, "!=") for each in ("ip", "arp"))
@@ -235,14 +242,14 @@ def bridged_table(
         forward += ([_is(Family.IPV4), *each] for each in _accept_unicast(Family.IPV4))
     if Family.IPV6 in families:
         chains |= _ipv6_chains(filtered=Family.IPV6 in filtered)
-        forward.append([_is(Family.IPV6), {"goto": {"target": "forward6"}}])
-        arriving.append([_is(Family.IPV6), {"goto": {"target": "input6"}}])
+        forward.append([_is(Family.IPV6), goto("forward6")])
+        arriving.append([_is(Family.IPV6), goto("input6")])
     forward += ([*others, end, *_DROP] for end in (_FROM_POD, _TO_POD))
     if Family.IPV4 in families:
         forward += [
-            [not_ip, _ACCEPT],
+            [not_ip, ACCEPT],
             _IGMP,
-            [_lookup(_OIFNAME, Traffic(Path.GROUPS, Family.IPV4))],
+            [_lookup(OIFNAME, Traffic(Path.GROUPS, Family.IPV4))],
         ]
     chains["forward"] = _base("forward", _BRIDGE_FILTER, *forward)
     chains["input"] = _base("input", _BRIDGE_FILTER, *arriving, [*foreign, _FROM_POD, *_DROP])
@@ -256,8 +263,8 @@ def _accept_unicast(family: Family) -> Iterator[_Rule]:
 
     These are nearly all frames. The inet table filters them.
     """
-    yield [match(_OIFNAME, ROUTER_PORT), _ACCEPT]
-    yield [_is_own(_OIFNAME, DADDR, family), _ACCEPT]
+    yield [match(OIFNAME, ROUTER_PORT), ACCEPT]
+    yield [_is_own(OIFNAME, DADDR, family), ACCEPT]
 
 
 def _ipv6_chains(*, filtered: bool) -> dict[str, Chain]:
@@ -266,7 +273,7 @@ def _ipv6_chains(*, filtered: bool) -> dict[str, Chain]:
     saddr, daddr = SADDR[family], DADDR[family]
     sent = [
         _TO_DISCOVERY,
-        [_is_own(_IIFNAME, SADDR, family, "!="), _FROM_POD, *_DROP],
+        [_is_own(IIFNAME, SADDR, family, "!="), _FROM_POD, *_DROP],
         [match(daddr, _LINK_LOCAL), _FROM_POD, *_DROP],
     ]
     to_unknown = [match(daddr, _MULTICAST, "!="), _TO_POD, *_DROP]
@@ -275,11 +282,11 @@ def _ipv6_chains(*, filtered: bool) -> dict[str, Chain]:
         *([match(saddr, each), _TO_POD, *_DROP] for each in (_LINK_LOCAL, _SPECIAL)),
         *(_accept_unicast(family) if filtered else ([end, *_DROP] for end in (_FROM_POD, _TO_POD))),
         to_unknown,
-        [_lookup(_OIFNAME, Traffic(Path.GROUPS, family))],
+        [_lookup(OIFNAME, Traffic(Path.GROUPS, family))],
     ]
     # the host would route to any address for which a pod answers a neighbour solicitation
     leaving = [
-        [match(_ETHER_TYPE, family.nft, "!="), _ACCEPT],
+        [match(_ETHER_TYPE, family.nft, "!="), ACCEPT],
         *_accept_unicast(family),
         _TO_DISCOVERY,
         to_unknown,
@@ -301,8 +308,8 @@ def _discovery() -> Chain:
     on_link = [match(DADDR[Family.IPV6], _MULTICAST), match(hop_limit, 1)]
     return _chain(
         [
-            [match(hop_limit, 255), match(kind, {"range": [135, 136]}), _ACCEPT],
-            *([*on_link, match(kind, each), _ACCEPT] for each in ({"range": [130, 132]}, 143)),
+            [match(hop_limit, 255), match(kind, {"range": [135, 136]}), ACCEPT],
+            *([*on_link, match(kind, each), ACCEPT] for each in ({"range": [130, 132]}, 143)),
         ]
     )
 
