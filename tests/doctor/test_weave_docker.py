@@ -17,8 +17,9 @@ from hypothesis import strategies as st
 from weftnet.base import http_request
 from weftnet.base.http_request import HttpResponse
 from weftnet.doctor import weave_docker
-from weftnet.doctor.weave_docker import dependents, examine_docker, examine_docker_host
+from weftnet.doctor.weave_docker import examine_docker, examine_docker_host, find_dependents
 from weftnet.host.files import HostFiles
+from weftnet.options.node import ControlOptions
 
 API = ("/srv/api.sock", "127.0.0.1:6784")
 #: A host without systemd's units, whatever the one of the tests has.
@@ -80,7 +81,7 @@ def found_in(responses: dict[str, bytes]) -> list[str]:
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(http_request, "request", request)
-        return dependents(NOWHERE)
+        return find_dependents(ControlOptions(adopt=True, host_root=str(Path(__file__).parent)))
 
 
 def test_networks_of_the_swarm_plugin_under_any_name() -> None:

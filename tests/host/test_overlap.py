@@ -93,15 +93,13 @@ def test_routes_of_the_host() -> None:
         "ip route add 10.96.0.0/16 dev vb table 77; ip route add 0.0.0.0/1 dev va;"
         "ip route add 10.97.0.0/16 nexthop via 192.0.2.3 nexthop via 192.0.2.4"
     )
-    found = {(str(each.network), each.device) for each in overlap.host_routes(["weave", "vb"])}
+    found = {(str(each.network), each.device) for each in overlap.third_party_routes("weave")}
     assert found == {
         ("192.0.2.0/24", "va"),
         ("10.64.0.0/12", "va"),
         ("10.80.0.0/16", ""),
+        ("10.96.0.0/16", "vb"),
         ("10.97.0.0/16", "va"),
-    }
-    assert ("10.96.0.0/16", "vb") in {
-        (str(each.network), each.device) for each in overlap.host_routes()
     }
 
 

@@ -117,15 +117,6 @@ def examine_docker(files: HostFiles, *, may_start: bool = True) -> list[Check]:
         return [Check("Docker", WARN, detail, "when 'docker ps' works, run 'weft doctor'")]
 
 
-def dependents(files: HostFiles) -> list[str]:
-    """Return a sentence, with a remedy, for each dependency on Weave Net. Blocking.
-
-    A stopped Docker is not started, and the result is then empty.
-    """
-    checks = examine_docker(files, may_start=False)
-    return [check.sentence() for check in checks if check.state != OK]
-
-
 def examine_docker_host(environ: Mapping[str, str], api: Collection[str]) -> list[Check]:
     """Check that ``DOCKER_HOST`` names neither the proxy nor an address of the node's ``api``."""
     value = environ.get("DOCKER_HOST", "")
@@ -190,10 +181,14 @@ log = logging.getLogger(__name__)
 
 
 def find_dependents(options: ControlOptions) -> list[str]:
-    """Return :func:`dependents` if the node replaces Weave Net outside Kubernetes. Blocking."""
+    """Return a sentence for each dependency on Weave Net, if the node replaces it on a plain host.
+
+    A stopped Docker is not started, and the result is then empty. The call blocks.
+    """
     if not options.adopt or options.kubernetes:
         return []
-    return dependents(HostFiles.of(options.host_root, options.proc_path))
+    checks = examine_docker(HostFiles.of(options.host_root, options.proc_path), may_start=False)
+    return [check.sentence() for check in checks if check.state != OK]
 
 
 async def log_dependents(options: ControlOptions) -> None:

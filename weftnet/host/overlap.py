@@ -95,13 +95,13 @@ class HostRoute(msgspec.Struct, frozen=True):
         return self.network.overlaps(range_)
 
 
-def host_routes(ignored: Iterable[str] = ()) -> list[HostRoute]:
-    """List the host's routes, except those by the interfaces ``ignored``. Blocking.
+def third_party_routes(bridge: str) -> list[HostRoute]:
+    """List the host's routes, except those by the node's ``bridge`` and of its gateways. Blocking.
 
     Raises:
         NetlinkError: netlink failed.
     """
-    skipped = set(ignored)
+    ours = {(name, address.network) for name, address in list_gateways()}
     with RouteSocket() as host:
         routes = [
             route
@@ -120,7 +120,7 @@ def host_routes(ignored: Iterable[str] = ()) -> list[HostRoute]:
         )
         for route in routes
     )
-    return [route for route in found if route.device not in skipped]
+    return [one for one in found if one.device != bridge and (one.device, one.network) not in ours]
 
 
 def parse_allowed(texts: Iterable[str]) -> tuple[Network, ...]:
@@ -248,15 +248,3 @@ def _counts(route: KernelRoute) -> bool:
     if is_part_of_default_route(to):
         return False
     return Family.of(to) is Family.IPV4 or not to.is_link_local
-
-
-def third_party_routes(bridge: str) -> list[HostRoute]:
-    """List the host's third-party routes; ``bridge`` is the node's own bridge.
-
-    The call blocks, so do not make it on an event loop's thread.
-
-    Raises:
-        NetlinkError: netlink failed.
-    """
-    ours = {(name, address.network) for name, address in list_gateways()}
-    return [each for each in host_routes((bridge,)) if (each.device, each.network) not in ours]

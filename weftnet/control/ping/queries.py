@@ -77,7 +77,7 @@ class PeerQueries(UnicastOnly):
         self._received: dict[PeerName, deque[bytes]] = {}
         self._responses = Reconciler("respond to 'weft ping'", self._respond, pause_s=_PAUSE_S)
         self._pending = Pending[PeerState](self._channel, TIMEOUT_S)
-        self._pending_dials = Pending[Dialled](self._channel, KNOCK_TIMEOUT_S + 3 * _PAUSE_S)
+        self._dials = Pending[Dialled](self._channel, KNOCK_TIMEOUT_S + 3 * _PAUSE_S)
         #: For each neighbour that is being dialled, the IDs of its queries.
         self._dialling: dict[PeerName, deque[bytes]] = {}
         self._tasks: TaskGroup | None = None
@@ -96,8 +96,7 @@ class PeerQueries(UnicastOnly):
 
     async def ask_to_dial(self, peer: PeerName) -> Dialled | None:
         """Have a neighbour dial this node; return None if it does not respond, as 0.6.0 does."""
-        pending = self._pending_dials
-        return await pending.request(peer, lambda ident: _DIAL + ident.to_bytes(_ID_LEN))
+        return await self._dials.request(peer, lambda ident: _DIAL + ident.to_bytes(_ID_LEN))
 
     async def _dial(self, peer: PeerName, idents: deque[bytes]) -> None:
         """Dial a neighbour while it has queries. One dial serves all queries that wait."""
@@ -136,4 +135,4 @@ class PeerQueries(UnicastOnly):
             self._dialling[source].append(ident)
         elif kind == _DIALLED and len(rest[1:]) in (4, 16):
             result = Dialled(bool(rest[0]), unpack(rest[1:]))
-            self._pending_dials.resolve(source, int.from_bytes(ident), result)
+            self._dials.resolve(source, int.from_bytes(ident), result)
