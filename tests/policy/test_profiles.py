@@ -23,8 +23,8 @@ from weftnet.policy.rules.objects import KnownPod
 
 def entries(tables: Tables) -> set[tuple[str, ...]]:
     """Return the first chain of each address and port."""
-    maps = ((name, each) for table in tables.both for name, (_, each) in table.maps.items())
-    return {(name, *entry) for name, each in maps for entry in each.items()}
+    sets = (each for table in tables.both for each in table.sets.items())
+    return {(name, *entry) for name, (kind, found) in sets if kind.is_map for entry in found}
 
 
 @pytest.mark.parametrize("seed", range(10))

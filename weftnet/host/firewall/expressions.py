@@ -25,55 +25,8 @@ ACCEPT: Final[Command] = {"accept": None}
 DROP: Final[Command] = {"drop": None}
 RETURN: Final[Command] = {"return": None}
 NOTRACK: Final[Command] = {"notrack": None}
-#: Rules give protocols by number: nft finds names in /etc/protocols, which a minimal host lacks.
-TCP_OR_UDP: Final[Command] = {
-    "match": {
-        "op": "==",
-        "left": {"meta": {"key": "l4proto"}},
-        "right": {"set": [socket.IPPROTO_TCP, socket.IPPROTO_UDP]},
-    }
-}
-REPLY: Final[Command] = {
-    "match": {"op": "==", "left": {"ct": {"key": "direction"}}, "right": "reply"}
-}
 MASQUERADE: Final[Command] = {"masquerade": {"flags": "fully-random"}}
-ESTABLISHED: Final[Command] = {
-    "match": {
-        "op": "in",
-        "left": {"ct": {"key": "state"}},
-        "right": ["established", "related"],
-    }
-}
-#: NAT skips a packet that conntrack calls invalid, such as a FIN after the entry has expired.
-INVALID: Final[Command] = {
-    "match": {"op": "in", "left": {"ct": {"key": "state"}}, "right": "invalid"}
-}
-NO_FLOW: Final[Command] = {
-    "match": {"op": "in", "left": {"ct": {"key": "state"}}, "right": ["invalid", "untracked"]}
-}
-DNATED: Final[Command] = {"match": {"op": "in", "left": {"ct": {"key": "status"}}, "right": "dnat"}}
-NOT_DNATED: Final[Command] = {
-    "match": {"op": "==", "left": {"&": [{"ct": {"key": "status"}}, "dnat"]}, "right": 0}
-}
 PACKET_MARK: Final[Command] = {"meta": {"key": "mark"}}
-TO_HOST: Final[Command] = {
-    "match": {"op": "==", "left": {"fib": {"result": "type", "flags": ["daddr"]}}, "right": "local"}
-}
-NOT_TO_HOST: Final[Command] = {"match": TO_HOST["match"] | {"op": "!="}}
-#: Conditions that match bridged packets at the postrouting hook. A bridged packet has no incoming
-#: interface, unlike a routed one. It has a link-layer header, unlike the host's own packets, for
-#: which loading that header fails. Packets with a translated destination (DNAT) do not match.
-BRIDGED: Final[list[Command]] = [
-    {"match": {"op": "==", "left": {"meta": {"key": "iif"}}, "right": 0}},
-    {
-        "match": {
-            "op": "!=",
-            "left": {"payload": {"base": "ll", "offset": 0, "len": 48}},
-            "right": 0,
-        }
-    },
-    NOT_DNATED,
-]
 
 
 def chain(rules: Iterable[Rule], hook: str = "", priority: int = 0, kind: str = "filter") -> Chain:
@@ -134,3 +87,25 @@ def prefix(network: Network) -> Any:
     if network.prefixlen == network.max_prefixlen:
         return address
     return {"prefix": {"addr": address, "len": network.prefixlen}}
+
+
+#: Rules give protocols by number: nft finds names in /etc/protocols, which a minimal host lacks.
+TCP_OR_UDP: Final = meta("l4proto", {"set": [socket.IPPROTO_TCP, socket.IPPROTO_UDP]})
+_STATE, _STATUS = {"ct": {"key": "state"}}, {"ct": {"key": "status"}}
+REPLY: Final = match({"ct": {"key": "direction"}}, "reply")
+ESTABLISHED: Final = match(_STATE, ["established", "related"], "in")
+#: NAT skips a packet that conntrack calls invalid, such as a FIN after the entry has expired.
+INVALID: Final = match(_STATE, "invalid", "in")
+NO_FLOW: Final = match(_STATE, ["invalid", "untracked"], "in")
+DNATED: Final = match(_STATUS, "dnat", "in")
+NOT_DNATED: Final = match({"&": [_STATUS, "dnat"]}, 0)
+TO_HOST: Final = match({"fib": {"result": "type", "flags": ["daddr"]}}, "local")
+NOT_TO_HOST: Final[Command] = {"match": TO_HOST["match"] | {"op": "!="}}
+#: Conditions that match bridged packets at the postrouting hook. A bridged packet has no incoming
+#: interface, unlike a routed one. It has a link-layer header, unlike the host's own packets, for
+#: which loading that header fails. Packets with a translated destination (DNAT) do not match.
+BRIDGED: Final = [
+    meta("iif", 0),
+    match({"payload": {"base": "ll", "offset": 0, "len": 48}}, 0, "!="),
+    NOT_DNATED,
+]

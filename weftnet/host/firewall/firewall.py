@@ -47,7 +47,7 @@ from weftnet.linux.packet_filter.iptables import legacy_in_use
 from weftnet.linux.packet_filter.nft_events import FAMILIES, TableChange
 from weftnet.linux.packet_filter.nft_parts import Part
 from weftnet.linux.packet_filter.table_owner import TableOwner
-from weftnet.linux.packet_filter.table_watch import TableWatch, delete_tables
+from weftnet.linux.packet_filter.table_watch import delete_tables
 from weftnet.linux.packet_filter.tables import Table
 from weftnet.linux.settings.forwarding import uplinks
 from weftnet.linux.settings.ipv6 import kernel_families
@@ -74,7 +74,7 @@ async def try_rules(rules: HostRules, ranges: Iterable[Network]) -> frozenset[Pa
     """
     exposed = tuple(Exposed(ip_interface(str(each))) for each in ranges)
     rules = replace(rules, exposed=exposed, untracked=frozenset(Family))
-    owner = TableOwner("packet filter", TableWatch(rules.table, _FAMILIES))
+    owner = TableOwner("packet filter", rules.table, _FAMILIES)
     tables = Layout(kernel_families()).tables(rules)
     await owner.replace(tables, missing_parts.optional_for(rules), check=True)
     return owner.missing
@@ -103,8 +103,7 @@ class Firewall:
         self.rules = rules
         self._backend = backend
         self._layout = Layout(kernel_families())
-        watch = TableWatch(rules.table, _FAMILIES)
-        self._tables = TableOwner("packet filter", watch, trusts_handles=True)
+        self._tables = TableOwner("packet filter", rules.table, _FAMILIES, trusts_handles=True)
         guards = ((each, flush_rules.guard_name(rules.bridge)) for each in flush_rules.HOOKS)
         own = (*_own_tables(rules.bridge), *_own_tables(DEFAULT_BRIDGE), *guards)
         self._own = {(FAMILIES[family], name) for family, name in own}

@@ -29,7 +29,7 @@ from weftnet.host.firewall.ruleset import table_name
 from weftnet.linux import uapi
 from weftnet.linux.interface_names import HOST_PREFIX
 from weftnet.linux.packet_filter import nft_netlink as nl
-from weftnet.linux.packet_filter.nft_netlink import Message, base_chain, rule, verdict
+from weftnet.linux.packet_filter.nft_netlink import ACCEPT, DROP, Message, base_chain, rule, verdict
 from weftnet.linux.packet_filter.revoked_flows import MARK as REVOKED_MARK
 
 #: For each family, the name, hook and priority of the guard's base chains. They come after the
@@ -53,7 +53,6 @@ _ADDRESSES: Final = {
     uapi.ETH_P_IPV6: (Family.IPV6, 8, 24),
     uapi.ETH_P_ARP: (Family.IPV4, 14, 24),
 }
-_ACCEPT, _DROP = verdict(uapi.NF_ACCEPT), verdict(uapi.NF_DROP)
 
 
 def canary_name(bridge: str) -> str:
@@ -79,7 +78,7 @@ def canary(family: str) -> Iterator[Message]:
             (f"unmark-{name}", 1, _CANARY_MARK, 0),
         ):
             yield base_chain(chain, "filter", hook, priority + step)
-            yield rule(chain, _top_byte(uapi.NFT_CMP_EQ, old), _set_top_byte(new))
+            yield rule(chain, _top_byte(old), _set_top_byte(new))
 
 
 def guard(family: str, bridge: str) -> Iterator[Message]:
@@ -98,18 +97,18 @@ def _guard_packets(bridge: str) -> Iterator[Message]:
     yield base_chain("keep-nat", "nat", uapi.NF_INET_LOCAL_IN, 110)
     yield nl.chain("flushed")
     for name, _, _ in HOOKS["inet"]:
-        yield rule(name, _top_byte(uapi.NFT_CMP_EQ, 0), verdict(uapi.NFT_GOTO, "flushed"))
+        yield rule(name, _top_byte(0), verdict(uapi.NFT_GOTO, "flushed"))
     into = _named(uapi.NFT_META_OIFNAME, bridge)
-    is_revoked = nl.ct(uapi.NFT_CT_MARK) + nl.compare(uapi.NFT_CMP_EQ, _word(REVOKED_MARK))
+    is_revoked = nl.ct(uapi.NFT_CT_MARK) + nl.compare(_word(REVOKED_MARK))
     known = 2 << uapi.IP_CT_ESTABLISHED | 2 << uapi.IP_CT_RELATED
-    yield rule("flushed", is_revoked, _DROP)
-    yield rule("flushed", _has_any(uapi.NFT_CT_STATE, known), _ACCEPT)
+    yield rule("flushed", is_revoked, DROP)
+    yield rule("flushed", _has_any(uapi.NFT_CT_STATE, known), ACCEPT)
     # A flow without replies, such as multicast, never becomes established.
-    yield rule("flushed", into, _has_any(uapi.NFT_CT_STATUS, uapi.IPS_CONFIRMED), _ACCEPT)
-    yield rule("flushed", into, _DROP)
+    yield rule("flushed", into, _has_any(uapi.NFT_CT_STATUS, uapi.IPS_CONFIRMED), ACCEPT)
+    yield rule("flushed", into, DROP)
     # Frames to link-local MAC addresses skip the bridge, and arrive on the container's port.
     for port in (bridge, f"{HOST_PREFIX}*"):
-        yield rule("flushed", _named(uapi.NFT_META_IIFNAME, port), _DROP)
+        yield rule("flushed", _named(uapi.NFT_META_IIFNAME, port), DROP)
 
 
 def _guard_port(chain: str, port: int) -> Iterator[Message]:
@@ -120,31 +119,31 @@ def _guard_port(chain: str, port: int) -> Iterator[Message]:
         key_type = (nl.TYPE_IFNAME << nl.TYPE_BITS | kind) << nl.TYPE_BITS | kind
         key = key_type, _IFNAME_LEN + 2 * length
         yield nl.named_set(f"{chain}-{family.nft}", key, _RECENT_S, _RECENT_MAX)
-    yield rule(chain, _named(port, PORTS, uapi.NFT_CMP_NEQ), _ACCEPT)
-    yield rule(chain, _top_byte(uapi.NFT_CMP_EQ, 0), verdict(uapi.NFT_JUMP, flushed))
+    yield rule(chain, _named(port, PORTS, equal=False), ACCEPT)
+    yield rule(chain, _top_byte(0), verdict(uapi.NFT_JUMP, flushed))
     for ethertype, (family, *offsets) in _ADDRESSES.items():
         recent, length = f"{chain}-{family.nft}", family.bits // 8
         registers = (uapi.NFT_REG32_00 + (_IFNAME_LEN + at) // 4 for at in (0, length))
         frame = (
-            nl.meta(uapi.NFT_META_PROTOCOL) + nl.compare(uapi.NFT_CMP_EQ, ethertype.to_bytes(2)),
+            nl.meta(uapi.NFT_META_PROTOCOL) + nl.compare(ethertype.to_bytes(2)),
             nl.meta(port),
             *(
                 nl.load(uapi.NFT_PAYLOAD_NETWORK_HEADER, offset, length, register)
                 for offset, register in zip(offsets, registers, strict=True)
             ),
         )
-        yield rule(chain, *frame, nl.update(recent), _ACCEPT)
+        yield rule(chain, *frame, nl.update(recent), ACCEPT)
         yield rule(flushed, *frame, nl.lookup(recent), verdict(uapi.NFT_RETURN))
-    yield rule(flushed, _DROP)
+    yield rule(flushed, DROP)
 
 
 def _word(value: int) -> bytes:
     return value.to_bytes(4, sys.byteorder)
 
 
-def _top_byte(operator: int, value: int) -> bytes:
+def _top_byte(value: int) -> bytes:
     masked = nl.meta(uapi.NFT_META_MARK) + nl.bitwise(_word(_TOP_BYTE))
-    return masked + nl.compare(operator, _word(value))
+    return masked + nl.compare(_word(value))
 
 
 def _set_top_byte(value: int) -> bytes:
@@ -157,10 +156,10 @@ def _set_top_byte(value: int) -> bytes:
 
 
 def _has_any(key: int, bits: int) -> bytes:
-    return nl.ct(key) + nl.bitwise(_word(bits)) + nl.compare(uapi.NFT_CMP_NEQ, _word(0))
+    return nl.ct(key) + nl.bitwise(_word(bits)) + nl.compare(_word(0), equal=False)
 
 
-def _named(port: int, name: str, operator: int = uapi.NFT_CMP_EQ) -> bytes:
+def _named(port: int, name: str, *, equal: bool = True) -> bytes:
     """Return the condition on an interface's name; a final ``*`` matches any rest."""
     text = name[:-1].encode() if name.endswith("*") else name.encode().ljust(_IFNAME_LEN, b"\0")
-    return nl.meta(port) + nl.compare(operator, text)
+    return nl.meta(port) + nl.compare(text, equal=equal)

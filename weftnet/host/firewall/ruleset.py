@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import partial
 from ipaddress import IPv4Address, IPv6Network
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
@@ -41,6 +41,7 @@ from weftnet.host.firewall.expressions import (
     RETURN,
     TCP_OR_UDP,
     TO_HOST,
+    Rules,
     chain,
     daddr,
     dport,
@@ -259,11 +260,8 @@ def table(rules: HostRules, family: Family = Family.IPV4) -> Table:
 
 # Chains ------------------------------------------------------------------------------------------
 
-#: Comment and statements of each rule.
-_Rules = Iterator[tuple[str, list[Any]]]
 
-
-def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, int, _Rules]]:
+def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, int, Rules]]:
     """Yield name, hook, type, priority and rules of each chain."""
     published = publishing.in_family(rules.published, family)
     if rules.mac and family in rules.foreign_nat and (family is Family.IPV4 or rules.with_ipv6):
@@ -311,7 +309,7 @@ def _chains(rules: HostRules, family: Family) -> Iterator[tuple[str, str, str, i
         yield "leaving", "output", "filter", _RAW, _leaving(rules, family)
 
 
-def _bridged(rules: HostRules, family: Family, hook: str) -> _Rules:
+def _bridged(rules: HostRules, family: Family, hook: str) -> Rules:
     """Yield the rule that keeps the host's NAT rules from translating bridged frames.
 
     The frames must pass the host's chains, for the operator's denies and for the replies of
@@ -329,7 +327,7 @@ def _bridged(rules: HostRules, family: Family, hook: str) -> _Rules:
         yield "bridged sources stay", [meta("oifname", rules.bridge), *BRIDGED, same]
 
 
-def _postrouting(rules: HostRules, family: Family) -> _Rules:
+def _postrouting(rules: HostRules, family: Family) -> Rules:
     masqueraded, gateway = _masqueraded(rules, family), rules.gateway(family)
     published, outbound = publishing.in_family(rules.published, family), _outbound(rules, family)
     yield from publishing.source_nat(published, family, outbound, gateway)
@@ -354,13 +352,13 @@ def _exemptions(rules: HostRules, family: Family) -> Iterator[tuple[Network, Net
     return itertools.product(_outbound(rules, family).exposed, outside)
 
 
-def _unmasqueraded(rules: HostRules, family: Family, verdict: Command) -> _Rules:
+def _unmasqueraded(rules: HostRules, family: Family, verdict: Command) -> Rules:
     leaving = [meta("iifname", rules.bridge), meta("oifname", rules.bridge, "!=")]
     for inside, outside in _exemptions(rules, family):
         yield f"{inside} to {outside}", [*leaving, saddr(inside), daddr(outside), verdict]
 
 
-def _transit(rules: HostRules, family: Family) -> _Rules:
+def _transit(rules: HostRules, family: Family) -> Rules:
     """Yield the rules for packets from ``no_masq_cidrs`` to the containers of other hosts.
 
     Such a container sends through its own host, so this host sees only one direction. Conntrack
@@ -375,25 +373,24 @@ def _transit(rules: HostRules, family: Family) -> _Rules:
         yield f"{outside} to {inside}", [*arriving, daddr(inside), *is_remote, NOTRACK]
 
 
-def _revoked(family: Family) -> _Rules:
+def _revoked(family: Family) -> Rules:
     """Yield the rules that reject revoked flows.
 
     Resets and ICMP errors may pass, so that both ends learn that the flow has ended.
     """
-    accept: Command = {"accept": None}
     # A packet without a conntrack entry has no ct mark. It would not match the rule "other flows",
     # and would be rejected.
-    yield "no flow", [NO_FLOW, accept]
-    yield "other flows", [match({"ct": {"key": "mark"}}, REVOKED_MARK, "!="), accept]
-    yield "ICMP errors", [match({"ct": {"key": "state"}}, "related", "in"), accept]
-    yield "resets", [match(payload("tcp", "flags"), "rst", "in"), accept]
+    yield "no flow", [NO_FLOW, ACCEPT]
+    yield "other flows", [match({"ct": {"key": "mark"}}, REVOKED_MARK, "!="), ACCEPT]
+    yield "ICMP errors", [match({"ct": {"key": "state"}}, "related", "in"), ACCEPT]
+    yield "resets", [match(payload("tcp", "flags"), "rst", "in"), ACCEPT]
     yield "revoked TCP", [meta("l4proto", socket.IPPROTO_TCP), {"reject": {"type": "tcp reset"}}]
     icmp = "icmp" if family is Family.IPV4 else "icmpv6"
     yield "other revoked flows", [{"reject": {"type": icmp, "expr": "port-unreachable"}}]
-    yield "revoked flows, if the kernel cannot reject", [{"drop": None}]
+    yield "revoked flows, if the kernel cannot reject", [DROP]
 
 
-def _from_joined(rules: HostRules, family: Family) -> _Rules:
+def _from_joined(rules: HostRules, family: Family) -> Rules:
     """Yield the rules that keep other programs from masquerading packets of joined bridges.
 
     They pre-empt a later chain, such as Docker's, as :func:`_bridged` does.
@@ -412,7 +409,7 @@ def _from_joined(rules: HostRules, family: Family) -> _Rules:
     yield "joined bridges keep their sources", [into, source]
 
 
-def _forward(rules: HostRules, family: Family) -> _Rules:
+def _forward(rules: HostRules, family: Family) -> Rules:
     into, out_of = meta("oifname", rules.bridge), meta("iifname", rules.bridge)
     # Leave IPv6 to the network policy controller only if the overlay has IPv6.
     is_delegated = rules.expect_npc and (family is Family.IPV4 or rules.with_ipv6)
@@ -430,7 +427,7 @@ def _forward(rules: HostRules, family: Family) -> _Rules:
     outbound = _outbound(rules, family)
     yield from outbound.forward(of_runtimes)
     if rules.docker_bridge and rules.docker_bridge != rules.bridge:
-        yield "docker to overlay", [meta("iifname", rules.docker_bridge), into, {"drop": None}]
+        yield "docker to overlay", [meta("iifname", rules.docker_bridge), into, DROP]
     if not is_delegated:
         for network in outbound.exposed:
             yield f"exposed {network}", [into, daddr(network), ACCEPT]
@@ -443,10 +440,10 @@ def _forward(rules: HostRules, family: Family) -> _Rules:
     yield "overlay to elsewhere", [out_of, elsewhere, ACCEPT]
     yield "answers to overlay", [into, ESTABLISHED, ACCEPT]
     if family in rules.strict and not is_delegated:
-        yield "what the host's policy drops", [into, {"drop": None}]
+        yield "what the host's policy drops", [into, DROP]
 
 
-def _to_other_routers(rules: HostRules, family: Family) -> _Rules:
+def _to_other_routers(rules: HostRules, family: Family) -> Rules:
     """Yield the rules that keep containers from the routers of other hosts.
 
     Masquerade would give the containers' packets this host's address, which those routers trust. We
@@ -469,7 +466,7 @@ def _to_other_routers(rules: HostRules, family: Family) -> _Rules:
         for name, target in targets.items():
             yield f"{bridge} replies to ports of {name}", [*routed, *target, REPLY, ACCEPT]
             yield f"count {bridge} to {name}", [*routed, *target, drops.COUNT]
-            yield f"{bridge} to {name}", [*routed, *target, {"drop": None}]
+            yield f"{bridge} to {name}", [*routed, *target, DROP]
 
 
 def _container_bridges(rules: HostRules) -> list[str]:
@@ -482,7 +479,7 @@ def _container_bridges(rules: HostRules) -> list[str]:
     return list(filter(None, dict.fromkeys(names)))
 
 
-def _spoofed(rules: HostRules) -> _Rules:
+def _spoofed(rules: HostRules) -> Rules:
     """Yield the rules that drop packets with a forged source from joined bridges to the router.
 
     The router's TCP and UDP ports cannot simply be blocked on those bridges, because a joined LAN
@@ -495,18 +492,18 @@ def _spoofed(rules: HostRules) -> _Rules:
         match({"fib": {"result": "oif", "flags": ["saddr", "iif"]}}, False),
     ]
     for bridge in rules.joined:
-        yield f"{bridge} to router, spoofed", [meta("iifname", bridge), *to_router, {"drop": None}]
+        yield f"{bridge} to router, spoofed", [meta("iifname", bridge), *to_router, DROP]
 
 
 def _router_ports(port: int) -> Command:
     return {"set": [port, port + 1]}
 
 
-def _input(rules: HostRules, family: Family) -> _Rules:
+def _input(rules: HostRules, family: Family) -> Rules:
     yield "answers", [ESTABLISHED, ACCEPT]
     # The bridge does not process frames to certain link-local MAC addresses. They reach the host
     # directly on the container's port, and so bypass all rules for the bridge.
-    yield "past the bridge", [meta("iifname", f"{HOST_PREFIX}*"), {"drop": None}]
+    yield "past the bridge", [meta("iifname", f"{HOST_PREFIX}*"), DROP]
     if gateway := rules.gateway(family):
         yield from gateway.input()
     if family is Family.IPV4:
@@ -515,7 +512,7 @@ def _input(rules: HostRules, family: Family) -> _Rules:
         for port in rules.control_ports:
             yield (
                 f"control port {port} from elsewhere",
-                [to_api, dport("tcp", port), meta("iifname", "lo", "!="), {"drop": None}],
+                [to_api, dport("tcp", port), meta("iifname", "lo", "!="), DROP],
             )
     elif not rules.exposed:
         yield from _link_local(rules)
@@ -526,32 +523,32 @@ def _input(rules: HostRules, family: Family) -> _Rules:
         for protocol in ("tcp", "udp"):
             yield (
                 f"{bridge} to router, {protocol}",
-                [meta("iifname", bridge), dport(protocol, ports), {"drop": None}],
+                [meta("iifname", bridge), dport(protocol, ports), DROP],
             )
 
 
-def _link_local(rules: HostRules) -> _Rules:
+def _link_local(rules: HostRules) -> Rules:
     """Yield the rules that keep containers from reaching an unexposed host by link-local IPv6.
 
     The bridge always has a link-local address. Neighbour discovery is still allowed, because the
     user may have put other addresses on the bridge.
     """
-    out_of, drop = meta("iifname", rules.bridge), {"drop": None}
+    out_of = meta("iifname", rules.bridge)
     discovery = match(payload("icmpv6", "type"), {"set": list(_DISCOVERY)})
     yield "neighbour discovery", [out_of, discovery, ACCEPT]
-    yield "from link-local addresses", [out_of, saddr(LINK_LOCAL), drop]
-    yield "to link-local addresses", [out_of, daddr(LINK_LOCAL), drop]
-    yield "to link-local groups", [out_of, daddr(_LINK_GROUPS), drop]
+    yield "from link-local addresses", [out_of, saddr(LINK_LOCAL), DROP]
+    yield "to link-local addresses", [out_of, daddr(LINK_LOCAL), DROP]
+    yield "to link-local groups", [out_of, daddr(_LINK_GROUPS), DROP]
 
 
-def _arriving(rules: HostRules, family: Family) -> _Rules:
+def _arriving(rules: HostRules, family: Family) -> Rules:
     # Keep tracking packets from containers, since policies and NAT need their state. Do not test
     # whether a datagram is addressed to this host, since that would cost as much as tracking it.
     outside = meta("iifname", rules.bridge, "!=")
     yield "VXLAN from routers", [*_vxlan(rules, family), outside, NOTRACK]
 
 
-def _leaving(rules: HostRules, family: Family) -> _Rules:
+def _leaving(rules: HostRules, family: Family) -> Rules:
     yield "VXLAN to routers", [*_vxlan(rules, family), NOTRACK]
 
 

@@ -1,9 +1,9 @@
 """This module builds nftables transactions as netlink messages, for what ``nft`` cannot express.
 
-There are two such things. The first is a table with the flag "owner" (since Linux 5.12). No other
-program can change such a table, and the kernel deletes it when the owner's socket is closed. The
-second is a rule with an iptables target. Netlink is also used where starting ``nft`` would slow
-down the start of a container: for set elements, and for tables in the container's namespace.
+That is a table with the flag "owner" (since Linux 5.12), which no other program can change, and
+which the kernel deletes when the owner's socket is closed. It is also a rule with an iptables
+target, and one that rewrites a UDP port, whose checksum update differs between versions of nft.
+Netlink also serves where ``nft`` would be started for each container, as for set elements.
 
 Ref: Linux include/uapi/linux/netfilter/nf_tables.h, nfnetlink.h.
 """
@@ -34,6 +34,8 @@ TYPE_IFNAME: Final = 41
 TYPE_BITS: Final = 6
 #: The data type and the length of a set key that is an address.
 ADDRESS_KEY: Final = {Family.IPV4: (TYPE_IPADDR, 4), Family.IPV6: (TYPE_IP6ADDR, 16)}
+#: The two ends of a packet, in the order of the IP, TCP and UDP headers.
+SOURCE, DESTINATION = 0, 1
 #: Maximum number of elements in one message, since an attribute holds at most 64 KiB.
 _ELEMENTS_MAX: Final = 512
 #: nfgenmsg: family, version, resource.
@@ -220,19 +222,50 @@ def load(header: int, offset: int, length: int, register: int = uapi.NFT_REG_1) 
     return expression("payload", number(uapi.NFTA_PAYLOAD_DREG, register), *field)
 
 
-def compare(operator: int, value: bytes) -> bytes:
+def compare(value: bytes, *, equal: bool = True) -> bytes:
     """Return the expression that compares register 1 with ``value``."""
     return expression(
         "cmp",
         number(uapi.NFTA_CMP_SREG, uapi.NFT_REG_1),
-        number(uapi.NFTA_CMP_OP, operator),
+        number(uapi.NFTA_CMP_OP, uapi.NFT_CMP_EQ if equal else uapi.NFT_CMP_NEQ),
         data(uapi.NFTA_CMP_DATA, value),
     )
 
 
-def match(header: int, offset: int, operator: int, value: bytes) -> bytes:
-    """Return the expressions that compare a field of the packet with ``value``."""
-    return load(header, offset, len(value)) + compare(operator, value)
+def transport(offset: int, length: int, register: int = uapi.NFT_REG_1) -> bytes:
+    """Return the expression that loads bytes from the start of the transport header on."""
+    return load(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, offset, length, register)
+
+
+def match(offset: int, value: bytes, *, equal: bool = True) -> bytes:
+    """Return the condition that the transport header has ``value`` at ``offset``."""
+    return transport(offset, len(value)) + compare(value, equal=equal)
+
+
+def address_offset(family: Family, end: int) -> int:
+    """Return the offset of an address in the IP header, which ends with the two addresses."""
+    return family.header_len - (2 - end) * family.bits // 8
+
+
+def address(family: Family, end: int) -> bytes:
+    """Return the expression that loads the source or destination address into register 1."""
+    return load(uapi.NFT_PAYLOAD_NETWORK_HEADER, address_offset(family, end), family.bits // 8)
+
+
+def original_destination(family: Family) -> bytes:
+    """Return the expression that loads a flow's destination before DNAT into register 1."""
+    key = uapi.NFT_CT_DST_IP if family is Family.IPV4 else uapi.NFT_CT_DST_IP6
+    return ct(key, number(uapi.NFTA_CT_DIRECTION, uapi.IP_CT_DIR_ORIGINAL, 1))
+
+
+def protocol_is(protocol: int) -> bytes:
+    """Return the condition on the transport protocol."""
+    return meta(uapi.NFT_META_L4PROTO) + compare(bytes([protocol]))
+
+
+def port_is(protocol: int, end: int, port: int) -> bytes:
+    """Return the conditions on the protocol, and on the source or destination port."""
+    return protocol_is(protocol) + match(2 * end, port.to_bytes(2))
 
 
 def expression(name: str, *attributes: bytes, kind: int = uapi.NFTA_LIST_ELEM) -> bytes:
@@ -255,3 +288,7 @@ def nested(kind: int, *attributes: bytes) -> bytes:
 def number(kind: int, value: int, length: int = 4) -> bytes:
     """Return an attribute with a big-endian number."""
     return attribute(kind, value.to_bytes(length, "big", signed=True))
+
+
+ACCEPT, DROP = verdict(uapi.NF_ACCEPT), verdict(uapi.NF_DROP)
+IS_REPLY: Final = ct(uapi.NFT_CT_DIRECTION) + compare(bytes([uapi.IP_CT_DIR_REPLY]))

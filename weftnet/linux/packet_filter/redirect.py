@@ -16,30 +16,15 @@ import msgspec
 
 from weftnet.base.ip import Family, pack
 from weftnet.linux import uapi
-from weftnet.linux.netlink import NetlinkSocket, attribute
+from weftnet.linux.netlink import NetlinkSocket
+from weftnet.linux.packet_filter import nft_netlink as nl
 from weftnet.linux.packet_filter.nft_netlink import (
-    ADDRESS_KEY,
-    CREATE,
-    DELETE,
-    TYPE_INTEGER,
+    DESTINATION,
+    SOURCE,
     Message,
     base_chain,
-    compare,
-    ct,
-    data,
-    element,
-    expression,
-    load,
-    lookup,
-    match,
-    meta,
-    named_set,
     number,
-    owned_table,
     rule,
-    set_elements,
-    update,
-    verdict,
 )
 from weftnet.linux.packet_filter.table_watch import NetlinkTable, change_table, delete_tables
 
@@ -52,17 +37,12 @@ ALIAS_PORT: Final = 65053
 _BEFORE_DNAT: Final = -102
 _AFTER_REDIRECTION: Final = _BEFORE_DNAT + 1
 _BEFORE_CONNTRACK, _AFTER_FILTERS = -500, 10_000
-#: Offsets of the source and the destination address in the IP header.
-_SOURCE: Final = {Family.IPV4: 12, Family.IPV6: 8}
-_DESTINATION: Final = {Family.IPV4: 16, Family.IPV6: 24}
-_SOURCE_PORT, _DESTINATION_PORT = 0, 2
 #: The redirected protocols, each with the offset of the checksum in its header.
 _CHECKSUM: Final[dict[int, int]] = {socket.IPPROTO_UDP: 6, socket.IPPROTO_TCP: 16}
 #: Offsets of the sequence number and the flags in the TCP header, and the flags RST and ACK.
 _SEQUENCE, _FLAGS, _REFUSED = 4, 13, b"\x14"
-_NOT_EXEMPT: Final = meta(uapi.NFT_META_MARK) + compare(
-    uapi.NFT_CMP_NEQ, EXEMPT_MARK.to_bytes(4, sys.byteorder)
-)
+_MARK: Final = EXEMPT_MARK.to_bytes(4, sys.byteorder)
+_NOT_EXEMPT: Final = nl.meta(uapi.NFT_META_MARK) + nl.compare(_MARK, equal=False)
 _ICMP_HEADER_LEN: Final = 8
 _YEAR_S: Final = 365 * 24 * 3600
 
@@ -90,7 +70,6 @@ def redirect_output(table: str, wanted: Redirect) -> NetlinkSocket:
         OSError: the kernel refused, or the table exists.
     """
     family = Family.of(wanted.target)
-    mark = EXEMPT_MARK.to_bytes(4, sys.byteorder)
     rules = []
     for address in wanted.addresses:
         to_address = _is_sent_to(address)
@@ -98,19 +77,19 @@ def redirect_output(table: str, wanted: Redirect) -> NetlinkSocket:
             rules += [
                 rule(
                     "output",
-                    _port_is(protocol, _DESTINATION_PORT, wanted.port) + to_address,
+                    nl.port_is(protocol, DESTINATION, wanted.port) + to_address,
                     _NOT_EXEMPT,
                     _dnat_to(wanted.target, port),
                 ),
                 rule(
                     "output",
-                    _port_is(protocol, _DESTINATION_PORT, ALIAS_PORT) + to_address,
-                    meta(uapi.NFT_META_MARK) + compare(uapi.NFT_CMP_EQ, mark),
+                    nl.port_is(protocol, DESTINATION, ALIAS_PORT) + to_address,
+                    nl.meta(uapi.NFT_META_MARK) + nl.compare(_MARK),
                     _dnat(family, wanted.port),
                 ),
             ]
     chain = base_chain("output", "nat", uapi.NF_INET_LOCAL_OUT, _BEFORE_DNAT)
-    return owned_table(table, [chain, *rules], family)
+    return nl.owned_table(table, [chain, *rules], family)
 
 
 def drop_output(table: str, addresses: Sequence[str], port: int, target: str, for_s: int) -> None:
@@ -127,28 +106,28 @@ def drop_output(table: str, addresses: Sequence[str], port: int, target: str, fo
         OSError: the kernel refused.
     """
     family, key = Family.of(target), _constant(uapi.NFT_REG_1, bytes(4))
-    begin = key + lookup("begun", inverted=True) + update("dropping") + update("begun")
-    is_dropping, drop = key + lookup("dropping"), verdict(uapi.NF_DROP)
+    begin = key + nl.lookup("begun", inverted=True) + nl.update("dropping") + nl.update("begun")
+    is_dropping = key + nl.lookup("dropping")
     content = [
-        named_set("begun", (TYPE_INTEGER, 4), _YEAR_S, 1),
-        named_set("dropping", (TYPE_INTEGER, 4), for_s, 1),
+        nl.named_set("begun", (nl.TYPE_INTEGER, 4), _YEAR_S, 1),
+        nl.named_set("dropping", (nl.TYPE_INTEGER, 4), for_s, 1),
         base_chain("output", "nat", uapi.NF_INET_LOCAL_OUT, _AFTER_REDIRECTION),
         base_chain("errors", "filter", uapi.NF_INET_LOCAL_OUT, _AFTER_REDIRECTION),
         base_chain("input", "filter", uapi.NF_INET_LOCAL_IN, _BEFORE_CONNTRACK),
     ]
     for address in addresses:
         error = _is_error_for(address, target)
-        content += [rule("errors", error, begin), rule("errors", error, is_dropping, drop)]
+        content += [rule("errors", error, begin), rule("errors", error, is_dropping, nl.DROP)]
     for protocol in _CHECKSUM:
         for address in addresses:
-            sent = _port_is(protocol, _DESTINATION_PORT, port) + _is_sent_to(address) + _NOT_EXEMPT
+            sent = nl.port_is(protocol, DESTINATION, port) + _is_sent_to(address) + _NOT_EXEMPT
             content += [
                 rule("output", sent, begin),
                 rule("output", sent, is_dropping, _dnat_to(target, ALIAS_PORT)),
             ]
-        arrives = _port_is(protocol, _DESTINATION_PORT, ALIAS_PORT) + _is_sent_to(target)
-        content.append(rule("input", arrives, is_dropping, drop))
-    change_table(family.nft, table, [CREATE, DELETE, CREATE, *content])
+        arrives = nl.port_is(protocol, DESTINATION, ALIAS_PORT) + _is_sent_to(target)
+        content.append(rule("input", arrives, is_dropping, nl.DROP))
+    change_table(family.nft, table, [nl.CREATE, nl.DELETE, nl.CREATE, *content])
 
 
 class RewriteTables:
@@ -195,89 +174,66 @@ def _port_rewrites(family: Family, redirects: Sequence[Redirect]) -> Iterator[Me
     # Every packet of the host passes these chains, so the first rule accepts all other ports.
     asked = {each.port for each in redirects}
     hidden = {port for one in redirects if one.target not in one.addresses for port in one.ports}
-    yield _accept_others("keep_in", _DESTINATION_PORT, asked)
-    yield _accept_others("keep_out", _DESTINATION_PORT, asked)
-    yield _accept_others("input", _DESTINATION_PORT, asked | hidden)
-    yield _accept_others("output", _SOURCE_PORT, {port for one in redirects for port in one.ports})
+    yield _accept_others("keep_in", DESTINATION, asked)
+    yield _accept_others("keep_out", DESTINATION, asked)
+    yield _accept_others("input", DESTINATION, asked | hidden)
+    yield _accept_others("output", SOURCE, {port for one in redirects for port in one.ports})
     for index, each in enumerate(redirects):
         name = f"served{index}"
-        yield named_set(name, ADDRESS_KEY[family])
-        yield from set_elements(name, (element(pack(one)) for one in each.addresses))
+        yield nl.named_set(name, nl.ADDRESS_KEY[family])
+        yield from nl.set_elements(name, (nl.element(pack(one)) for one in each.addresses))
         to_served, from_served = (
-            load(uapi.NFT_PAYLOAD_NETWORK_HEADER, offsets[family], family.bits // 8) + lookup(name)
-            for offsets in (_DESTINATION, _SOURCE)
+            nl.address(family, at) + nl.lookup(name) for at in (DESTINATION, SOURCE)
         )
         for protocol, port in zip(_CHECKSUM, each.ports, strict=True):
             # Drop packets that are sent directly to the server's own port. A server that listens
             # on all addresses would otherwise be reachable from the uplink.
             if each.target not in each.addresses:
-                yield rule(
-                    "input", _port_is(protocol, _DESTINATION_PORT, port), verdict(uapi.NF_DROP)
-                )
-            query = _port_is(protocol, _DESTINATION_PORT, each.port) + to_served
-            response = _port_is(protocol, _SOURCE_PORT, port) + from_served
+                yield rule("input", nl.port_is(protocol, DESTINATION, port), nl.DROP)
+            query = nl.port_is(protocol, DESTINATION, each.port) + to_served
+            response = nl.port_is(protocol, SOURCE, port) + from_served
             yield rule("keep_in", query, _dnat(family, each.port))
             yield rule("keep_out", query, _dnat(family, each.port))
             checksum = _CHECKSUM[protocol]
             # A UDP checksum of 0 means "no checksum", and must stay 0.
             if protocol == socket.IPPROTO_UDP:
-                has_none = match(
-                    uapi.NFT_PAYLOAD_TRANSPORT_HEADER, checksum, uapi.NFT_CMP_EQ, bytes(2)
-                )
-                yield rule("input", query, has_none, _set_port(_DESTINATION_PORT, port, 0))
+                has_none = nl.match(checksum, bytes(2))
+                yield rule("input", query, has_none, _set_port(DESTINATION, port, 0))
             else:
                 # Drop the reset by which a closed port refuses a connection. UDP needs no such
                 # rule: its ICMP error quotes the rewritten port, so it matches no client's socket.
-                refuses = (
-                    match(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, offset, uapi.NFT_CMP_EQ, value)
-                    for offset, value in ((_FLAGS, _REFUSED), (_SEQUENCE, bytes(4)))
-                )
-                yield rule("output", response, *refuses, verdict(uapi.NF_DROP))
-            yield rule("input", query, _set_port(_DESTINATION_PORT, port, checksum))
-            yield rule("output", response, _set_port(_SOURCE_PORT, each.port, checksum))
+                refuses = nl.match(_FLAGS, _REFUSED), nl.match(_SEQUENCE, bytes(4))
+                yield rule("output", response, *refuses, nl.DROP)
+            yield rule("input", query, _set_port(DESTINATION, port, checksum))
+            yield rule("output", response, _set_port(SOURCE, each.port, checksum))
 
 
-def _accept_others(chain: str, offset: int, ports: set[int]) -> Message:
-    others = (
-        match(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, offset, uapi.NFT_CMP_NEQ, each.to_bytes(2))
-        for each in sorted(ports)
-    )
-    return rule(chain, *others, verdict(uapi.NF_ACCEPT))
+def _accept_others(chain: str, end: int, ports: set[int]) -> Message:
+    others = (nl.match(2 * end, each.to_bytes(2), equal=False) for each in sorted(ports))
+    return rule(chain, *others, nl.ACCEPT)
 
 
 def _constant(register: int, value: bytes) -> bytes:
-    return expression(
+    return nl.expression(
         "immediate",
         number(uapi.NFTA_IMMEDIATE_DREG, register),
-        data(uapi.NFTA_IMMEDIATE_DATA, value),
+        nl.data(uapi.NFTA_IMMEDIATE_DATA, value),
     )
 
 
-def _port_is(protocol: int, offset: int, port: int) -> bytes:
-    is_protocol = meta(uapi.NFT_META_L4PROTO) + compare(uapi.NFT_CMP_EQ, bytes([protocol]))
-    is_port = match(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, offset, uapi.NFT_CMP_EQ, port.to_bytes(2))
-    return is_protocol + is_port
-
-
 def _is_sent_to(address: str) -> bytes:
-    offset = _DESTINATION[Family.of(address)]
-    return match(uapi.NFT_PAYLOAD_NETWORK_HEADER, offset, uapi.NFT_CMP_EQ, pack(address))
+    return nl.address(Family.of(address), DESTINATION) + nl.compare(pack(address))
 
 
 def _is_error_for(address: str, target: str) -> bytes:
     """Match the ICMP error to a client whose flow DNAT has sent from ``address`` to ``target``."""
-    is_ipv4 = (family := Family.of(target)) is Family.IPV4
-    protocol = socket.IPPROTO_ICMP if is_ipv4 else socket.IPPROTO_ICMPV6
-    destination = uapi.NFT_CT_DST_IP if is_ipv4 else uapi.NFT_CT_DST_IP6
-    quoted = _ICMP_HEADER_LEN + _DESTINATION[family]
+    family = Family.of(target)
     return (
-        meta(uapi.NFT_META_L4PROTO)
-        + compare(uapi.NFT_CMP_EQ, bytes([protocol]))
-        + match(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, quoted, uapi.NFT_CMP_EQ, pack(target))
-        + ct(uapi.NFT_CT_DIRECTION)
-        + compare(uapi.NFT_CMP_EQ, bytes([uapi.IP_CT_DIR_REPLY]))
-        + ct(destination, attribute(uapi.NFTA_CT_DIRECTION, bytes([uapi.IP_CT_DIR_ORIGINAL])))
-        + compare(uapi.NFT_CMP_EQ, pack(address))
+        nl.protocol_is(socket.IPPROTO_ICMP if family is Family.IPV4 else socket.IPPROTO_ICMPV6)
+        + nl.match(_ICMP_HEADER_LEN + nl.address_offset(family, DESTINATION), pack(target))
+        + nl.IS_REPLY
+        + nl.original_destination(family)
+        + nl.compare(pack(address))
     )
 
 
@@ -289,19 +245,19 @@ def _dnat_to(address: str, port: int) -> bytes:
 def _dnat(family: Family, port: int, address_register: bytes = b"") -> bytes:
     kind = number(uapi.NFTA_NAT_TYPE, uapi.NFT_NAT_DNAT) + number(uapi.NFTA_NAT_FAMILY, family.af)
     port_register = number(uapi.NFTA_NAT_REG_PROTO_MIN, uapi.NFT_REG_1)
-    translation = expression("nat", kind, address_register, port_register)
+    translation = nl.expression("nat", kind, address_register, port_register)
     return _constant(uapi.NFT_REG_1, port.to_bytes(2)) + translation
 
 
-def _set_port(offset: int, port: int, checksum: int) -> bytes:
-    """Return the expressions that write the port at ``offset`` and accept the packet.
+def _set_port(end: int, port: int, checksum: int) -> bytes:
+    """Return the expressions that write the port of one end, and accept the packet.
 
     ``checksum`` is the offset of the checksum to update, or 0 to update no checksum.
     """
     field = (
         number(uapi.NFTA_PAYLOAD_SREG, uapi.NFT_REG_1)
         + number(uapi.NFTA_PAYLOAD_BASE, uapi.NFT_PAYLOAD_TRANSPORT_HEADER)
-        + number(uapi.NFTA_PAYLOAD_OFFSET, offset)
+        + number(uapi.NFTA_PAYLOAD_OFFSET, 2 * end)
         + number(uapi.NFTA_PAYLOAD_LEN, 2)
     )
     update = (
@@ -312,6 +268,6 @@ def _set_port(offset: int, port: int, checksum: int) -> bytes:
     )
     return (
         _constant(uapi.NFT_REG_1, port.to_bytes(2))
-        + expression("payload", field, update)
-        + verdict(uapi.NF_ACCEPT)
+        + nl.expression("payload", field, update)
+        + nl.ACCEPT
     )

@@ -50,14 +50,15 @@ class TableOwner:
     def __init__(
         self,
         subject: str,
-        watch: TableWatch,
+        name: str,
+        families: Collection[str],
         reduce: Callable[[list[Command], Collection[Part]], list[Command]] = without,
         on_damage: Callable[[], None] = lambda: None,
         *,
         trusts_handles: bool = False,
     ) -> None:
         self._subject = subject
-        self._watch = watch
+        self._watch = TableWatch(name, families)
         self._reduce = reduce
         self._on_damage = on_damage
         self._trusts_handles = trusts_handles

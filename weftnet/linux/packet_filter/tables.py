@@ -6,7 +6,7 @@ all netfilter queues of the namespace, such as the DNS responses that network po
 elements that rules have added to a set stay, with their counters.
 
 The kernel refuses to delete an object that is still in use. A transaction therefore first adds new
-objects, set elements and rules, then updates the verdict maps, and finally deletes unused objects.
+objects and rules, then updates the elements of sets and maps, and finally deletes unused objects.
 
 A :class:`LiveSet` may have an element for each pod of the cluster. It records its own changes, so
 that it need not be copied or compared.
@@ -42,6 +42,8 @@ class SetOf(msgspec.Struct, frozen=True):
 
     With ``interval``, the last part of each element is a range, given as two values: first, last.
 
+    With ``is_map``, the set is a verdict map, and each element is a key and the chain to jump to.
+
     With ``timeout_s`` the set is dynamic: rules add up to ``size`` elements, which expire after
     that time. The size 0 leaves the limit to the kernel. If ``is_cache`` is true, these elements
     stand for verdicts of the table's rules, so any change of the table flushes the set.
@@ -52,6 +54,7 @@ class SetOf(msgspec.Struct, frozen=True):
     timeout_s: int = 0
     size: int = _DYNAMIC_MAX
     is_cache: bool = False
+    is_map: bool = False
 
     def command(self) -> Command:
         """Return the part of the command that adds such a set."""
@@ -59,12 +62,16 @@ class SetOf(msgspec.Struct, frozen=True):
         if self.timeout_s:
             made |= {"flags": ["timeout"], "timeout": self.timeout_s}
             return made | ({"size": self.size} if self.size else {})
+        if self.is_map:
+            return made | {"map": "verdict"}
         return made | ({"flags": ["interval"]} if self.interval else {})
 
-    def encode(self, element: Element) -> Any:
-        """Return an element in nft's form."""
+    def encode(self, element: Element, verb: str = "add") -> Any:
+        """Return an element in nft's form, for the command "add" or "delete"."""
         if isinstance(element, str):
             return element
+        if self.is_map:
+            return [element[0], {"jump": {"target": element[1]}}] if verb == "add" else element[0]
         if not self.interval:
             return {"concat": list(element)}
         *others, first, last = element
@@ -183,8 +190,7 @@ class Chain(msgspec.Struct, frozen=True):
 class Table(msgspec.Struct, frozen=True):
     """The content of a table.
 
-    ``sets`` maps a set's name to its type and elements. ``maps`` maps a verdict map's name to its
-    key type and its entries. Each entry maps a key to the name of the chain to jump to.
+    ``sets`` maps the name of a set or verdict map to its type and elements.
 
     A table without chains does not exist in the kernel. A table without a name is a piece of a
     table, and ``table | piece`` adds its sets and chains.
@@ -194,7 +200,6 @@ class Table(msgspec.Struct, frozen=True):
     name: str = ""
     counters: frozenset[str] = frozenset()
     sets: Mapping[str, Set] = msgspec.field(default_factory=dict)
-    maps: Mapping[str, tuple[SetOf, Mapping[str, str]]] = msgspec.field(default_factory=dict)
     chains: Mapping[str, Chain] = msgspec.field(default_factory=dict)
 
     @property
@@ -214,20 +219,20 @@ class Table(msgspec.Struct, frozen=True):
     def replace(self) -> list[Command]:
         """Return a transaction that creates this table, replacing any that exists."""
         named = {"table": {"family": self.family, "name": self.name}}
-        content = [{"add": named}, *self._additions(Table()), *self._verdicts(Table())]
+        content = [{"add": named}, *self._additions(Table())]
         return [{"add": named}, {"delete": named}, *(content if self.chains else ())]
 
     def changes(self, before: Table) -> list[Command]:
         """Return a transaction that turns the table ``before`` into this one."""
         if bool(self.chains) != bool(before.chains):
             return self.replace()
-        found = [*self._additions(before), *self._verdicts(before), *self._removals(before)]
+        found = [*self._additions(before), *self._removals(before)]
         return found and found + [self._command("flush", "set", name) for name in self._caches()]
 
     def element_changes(self, before: Table) -> list[netlink.Message] | None:
         """Return :meth:`changes` as netlink messages, or None if more than some elements differ."""
-        rest = self.sets.keys(), self.counters, self.maps, self.chains
-        if rest != (before.sets.keys(), before.counters, before.maps, before.chains):
+        rest = self.sets.keys(), self.counters, self.chains
+        if rest != (before.sets.keys(), before.counters, before.chains):
             return None
         found: list[netlink.Message] = []
         count = 0
@@ -236,6 +241,8 @@ class Table(msgspec.Struct, frozen=True):
             if (count := count + len(deleted) + len(added)) > _NETLINK_MAX:
                 return None
             if deleted or added:
+                if kind.is_map:
+                    return None
                 found += netlink.set_elements(name, sorted(map(kind.pack, deleted)), add=False)
                 found += netlink.set_elements(name, sorted(map(kind.pack, added)))
         return found and [*found, *map(netlink.flush_set, self._caches())]
@@ -246,23 +253,11 @@ class Table(msgspec.Struct, frozen=True):
     def _additions(self, before: Table) -> Iterator[Command]:
         for name in sorted(self.counters - before.counters):
             yield self._command("add", "counter", name)
-        for name, (kind, elements) in self.sets.items():
-            _, known = before.sets.get(name, (kind, EMPTY))
-            deleted, added = _difference(known, elements)
+        for name, (kind, _) in self.sets.items():
             if name not in before.sets:
-                yield self._command("add", "set", name, kind.command())
-            elif kind.interval and (deleted or added):
-                # Versions of nft differ in how they merge new intervals with those in the kernel.
-                yield self._command("flush", "set", name)
-                deleted, added = _difference(EMPTY, elements)
-            yield from self._elements("delete", name, map(kind.encode, deleted))
-            in_order = sorted(added) if kind.interval else added  # as nft lists them again
-            yield from self._elements("add", name, map(kind.encode, in_order))
+                yield self._command("add", "map" if kind.is_map else "set", name, kind.command())
         chains = before.chains
         new = {name: each for name, each in self.chains.items() if each != chains.get(name)}
-        for name, (kind, _) in self.maps.items():
-            if name not in before.maps:
-                yield self._command("add", "map", name, {**kind.command(), "map": "verdict"})
         for name, chain in new.items():
             if name in chains and chains[name].hook == chain.hook:
                 yield self._command("flush", "chain", name)
@@ -271,39 +266,35 @@ class Table(msgspec.Struct, frozen=True):
         for name, chain in new.items():
             for rule in chain.rules:
                 yield {"add": {"rule": {**self._where, "chain": name, **rule}}}
-
-    def _verdicts(self, before: Table) -> Iterator[Command]:
-        for name, (_, verdicts) in self.maps.items():
-            known = before.maps[name][1] if name in before.maps else {}
-            gone = [key for key, chain in known.items() if verdicts.get(key) != chain]
-            yield from self._elements("delete", name, sorted(gone))
-            new = [key for key, chain in verdicts.items() if known.get(key) != chain]
-            jumps = ([key, {"jump": {"target": verdicts[key]}}] for key in sorted(new))
-            yield from self._elements("add", name, jumps)
+        for name, (kind, elements) in self.sets.items():
+            deleted, added = _difference(before.sets.get(name, (kind, EMPTY))[1], elements)
+            if kind.interval and (deleted or added) and name in before.sets:
+                # Versions of nft differ in how they merge new intervals with those in the kernel.
+                yield self._command("flush", "set", name)
+                deleted, added = _difference(EMPTY, elements)
+            # nft lists intervals in the order in which they were added.
+            for verb, some in (
+                ("delete", deleted),
+                ("add", sorted(added) if kind.interval else added),
+            ):
+                if found := [kind.encode(each, verb) for each in some]:
+                    yield self._command(verb, "element", name, {"elem": found})
 
     def _removals(self, before: Table) -> Iterator[Command]:
         chains = [name for name in before.chains if name not in self.chains]
-        maps = [name for name in before.maps if name not in self.maps]
-        for name in maps:
-            yield from self._elements("delete", name, sorted(before.maps[name][1]))
-        # chains may refer to each other, so all are flushed first
-        for verb in ("flush", "delete"):
-            for name in chains:
-                yield self._command(verb, "chain", name)
-        for name in maps:
-            yield self._command("delete", "map", name)
-        for name in before.sets:
+        # A chain may refer to other chains and to maps, and a map to chains.
+        yield from (self._command("flush", "chain", name) for name in chains)
+        for name, (kind, _) in before.sets.items():
             if name not in self.sets:
-                yield self._command("delete", "set", name)
+                if kind.is_map:
+                    yield self._command("flush", "map", name)
+                yield self._command("delete", "map" if kind.is_map else "set", name)
+        yield from (self._command("delete", "chain", name) for name in chains)
         for name in sorted(before.counters - self.counters):
             yield self._command("delete", "counter", name)
 
     def _command(self, verb: str, kind: str, name: str, more: Command | None = None) -> Command:
         return {verb: {kind: {**self._where, "name": name, **(more or {})}}}
-
-    def _elements(self, verb: str, name: str, elements: Iterable[Any]) -> Iterator[Command]:
-        if found := list(elements):
-            yield self._command(verb, "element", name, {"elem": found})
 
 
 def transaction(wanted: Sequence[Table], present: Sequence[Table] = ()) -> list[Command]:

@@ -50,32 +50,14 @@ from weftnet.base.ip import Family, pack
 from weftnet.host.firewall.ruleset import DIVERSION_TABLE
 from weftnet.linux import uapi
 from weftnet.linux.netlink import attribute
+from weftnet.linux.packet_filter import nft_netlink as nl
 from weftnet.linux.packet_filter.nft_netlink import (
-    ADDRESS_KEY,
-    TYPE_BITS,
-    TYPE_ETHERTYPE,
-    TYPE_INET_SERVICE,
-    TYPE_INTEGER,
+    DESTINATION,
+    SOURCE,
     Message,
     base_chain,
-    bitwise,
-    chain,
-    compare,
-    ct,
-    element,
-    expression,
-    flush_set,
-    load,
-    lookup,
-    match,
-    meta,
-    named_set,
-    nested,
     number,
     rule,
-    set_elements,
-    update,
-    verdict,
 )
 from weftnet.linux.packet_filter.packet_queue import NfqueueSocket, queue_statement, queue_target
 from weftnet.linux.packet_filter.table_watch import NetlinkTable, delete_tables
@@ -100,12 +82,11 @@ _QUEUE_PACKETS, _QUEUE_BYTES = 32768, 64 << 20
 #: This priority is after the table "security" (50). It is before IPVS (99) and NAT, which change
 #: the source back to the Service's address.
 _PRIORITY: Final = 52
-_CT_DADDR: Final = {Family.IPV4: uapi.NFT_CT_DST_IP, Family.IPV6: uapi.NFT_CT_DST_IP6}
 _PODS_MAX: Final = 4096
 #: The name of each anonymous set; the kernel fills in a number.
 _ANONYMOUS: Final = "__set%d"
 #: The types of keys as nft lists them, with their lengths.
-_PORT, _ETHER_TYPE = (TYPE_INET_SERVICE, 2), (TYPE_ETHERTYPE, 2)
+_PORT, _ETHER_TYPE = (nl.TYPE_INET_SERVICE, 2), (nl.TYPE_ETHERTYPE, 2)
 _LOOPBACK: Final = {Family.IPV4: "127.0.0.1", Family.IPV6: "::1"}
 #: ANDing each byte of a name with this mask makes upper and lower case letters equal.
 MASK: Final = 0xDF
@@ -261,70 +242,58 @@ class Interception(Diversion):
 
 def _content(family: Family, heartbeat_port: int, to_queue: bytes) -> Iterator[Message]:
     """Yield the content of a table."""
-    address = kind, length = ADDRESS_KEY[family]
-    # source and destination address are the last two fields of the IP header
-    saddr, daddr = (
-        load(uapi.NFT_PAYLOAD_NETWORK_HEADER, family.header_len - at * length, length)
-        for at in (2, 1)
-    )
-    yield named_set("pods", address)
-    yield named_set("resolvers", (kind << TYPE_BITS | _PORT[0], length + 4))  # with padding
-    yield named_set("alive", _ETHER_TYPE, ALIVE_S, _PODS_MAX)
-    yield named_set("packet-rate", address, 10, _PODS_MAX)
-    yield named_set("byte-rate", address, 10, _PODS_MAX)
-    yield named_set("ports", _PORT)
+    address = kind, length = nl.ADDRESS_KEY[family]
+    saddr, daddr = nl.address(family, SOURCE), nl.address(family, DESTINATION)
+    yield nl.named_set("pods", address)
+    yield nl.named_set("resolvers", (kind << nl.TYPE_BITS | _PORT[0], length + 4))  # with padding
+    yield nl.named_set("alive", _ETHER_TYPE, ALIVE_S, _PODS_MAX)
+    yield nl.named_set("packet-rate", address, 10, _PODS_MAX)
+    yield nl.named_set("byte-rate", address, 10, _PODS_MAX)
+    yield nl.named_set("ports", _PORT)
     yield from _fill("alive", [family.ethertype.to_bytes(2)])
     yield (
         uapi.NFT_MSG_NEWOBJ,
         uapi.NLM_F_CREATE,
         attribute(uapi.NFTA_OBJ_NAME, UNREAD)
         + number(uapi.NFTA_OBJ_TYPE, uapi.NFT_OBJECT_COUNTER)
-        + nested(uapi.NFTA_OBJ_DATA),
+        + nl.nested(uapi.NFTA_OBJ_DATA),
     )
     yield base_chain("forward", "filter", uapi.NF_INET_FORWARD, _PRIORITY)
     yield base_chain("output", "filter", uapi.NF_INET_LOCAL_OUT, _PRIORITY)
-    yield from map(chain, ("responses", "names", "hold"))
+    yield from map(nl.chain, ("responses", "names", "hold"))
 
-    to_pod = daddr + lookup("pods")
-    is_reply = ct(uapi.NFT_CT_DIRECTION) + compare(uapi.NFT_CMP_EQ, bytes([uapi.IP_CT_DIR_REPLY]))
-    original_daddr = ct(
-        _CT_DADDR[family], number(uapi.NFTA_CT_DIRECTION, uapi.IP_CT_DIR_ORIGINAL, 1)
+    to_pod = daddr + nl.lookup("pods")
+    original_daddr = nl.original_destination(family)
+    with_port = nl.transport(0, 2, register=uapi.NFT_REG32_00 + length // 4)
+    resolver, service = (
+        each + with_port + nl.lookup("resolvers") for each in (saddr, original_daddr)
     )
-    with_port = load(
-        uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2, register=uapi.NFT_REG32_00 + length // 4
-    )
-    resolver, service = (each + with_port + lookup("resolvers") for each in (saddr, original_daddr))
-    anybody = load(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 0, 2) + lookup("ports")
-    udp, tcp = (
-        meta(uapi.NFT_META_L4PROTO) + compare(uapi.NFT_CMP_EQ, bytes([each]))
-        for each in (socket.IPPROTO_UDP, socket.IPPROTO_TCP)
-    )
+    anybody = nl.transport(0, 2) + nl.lookup("ports")
+    udp, tcp = map(nl.protocol_is, (socket.IPPROTO_UDP, socket.IPPROTO_TCP))
     for source in (resolver, service, anybody):
-        yield rule("forward", to_pod, is_reply, source, verdict(uapi.NFT_GOTO, "responses"))
+        yield rule("forward", to_pod, nl.IS_REPLY, source, nl.verdict(uapi.NFT_GOTO, "responses"))
     for source in (resolver, anybody):
-        yield rule("output", to_pod, source, verdict(uapi.NFT_GOTO, "responses"))
-    loopback = meta(uapi.NFT_META_OIF) + compare(uapi.NFT_CMP_EQ, (1).to_bytes(4, sys.byteorder))
-    heartbeat = udp + match(
-        uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 2, uapi.NFT_CMP_EQ, heartbeat_port.to_bytes(2, "big")
-    )
-    yield rule("output", loopback, heartbeat, meta(uapi.NFT_META_PROTOCOL), update("alive"))
+        yield rule("output", to_pod, source, nl.verdict(uapi.NFT_GOTO, "responses"))
+    loopback = nl.meta(uapi.NFT_META_OIF) + nl.compare((1).to_bytes(4, sys.byteorder))
+    heartbeat = nl.port_is(socket.IPPROTO_UDP, DESTINATION, heartbeat_port)
+    yield rule("output", loopback, heartbeat, nl.meta(uapi.NFT_META_PROTOCOL), nl.update("alive"))
 
-    is_abandoned = meta(uapi.NFT_META_PROTOCOL) + lookup("alive", inverted=True)
-    yield rule("responses", is_abandoned, verdict(uapi.NF_ACCEPT))
+    is_abandoned = nl.meta(uapi.NFT_META_PROTOCOL) + nl.lookup("alive", inverted=True)
+    yield rule("responses", is_abandoned, nl.ACCEPT)
     # Most responses have no answer records, and need not be read: those to a name with a search
     # domain appended, and those for an address family that the name lacks.
-    has_answers = match(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, 8 + 6, uapi.NFT_CMP_NEQ, bytes(2))
-    yield rule("responses", udp, has_answers, verdict(uapi.NFT_GOTO, "names"))
-    yield rule("responses", tcp, verdict(uapi.NFT_GOTO, "hold"))
+    has_answers = nl.match(8 + 6, bytes(2), equal=False)
+    yield rule("responses", udp, has_answers, nl.verdict(uapi.NFT_GOTO, "names"))
+    yield rule("responses", tcp, nl.verdict(uapi.NFT_GOTO, "hold"))
 
-    packets = update("packet-rate", _limit(PACKETS_PER_S, PACKETS_BURST, of_bytes=False))
-    volume = update("byte-rate", _limit(BYTES_PER_S, BYTES_BURST - BYTES_PER_S, of_bytes=True))
+    packets = nl.update("packet-rate", _limit(PACKETS_PER_S, PACKETS_BURST, of_bytes=False))
+    volume = nl.update("byte-rate", _limit(BYTES_PER_S, BYTES_BURST - BYTES_PER_S, of_bytes=True))
     yield rule("hold", daddr, packets, daddr, volume, to_queue)
     counter = (
         number(uapi.NFTA_OBJREF_IMM_TYPE, uapi.NFT_OBJECT_COUNTER),
         attribute(uapi.NFTA_OBJREF_IMM_NAME, UNREAD),
     )
-    yield rule("hold", expression("objref", *counter), verdict(uapi.NF_DROP))
+    yield rule("hold", nl.expression("objref", *counter), nl.DROP)
 
 
 def _elements(family: Family, wanted: Diverted) -> Iterator[Message]:
@@ -343,17 +312,17 @@ def _names(patterns: Collection[str]) -> Iterator[Message]:
     """Yield the messages that replace the rules of the chain "names"."""
     yield uapi.NFT_MSG_DELRULE, 0, attribute(uapi.NFTA_RULE_CHAIN, "names")
     groups = [
-        (keys, b"".join(map(element, keys)), bitwise(bytes([MASK]) * len(keys[0])))
+        (keys, b"".join(map(nl.element, keys)), nl.bitwise(bytes([MASK]) * len(keys[0])))
         for keys in keys_of(patterns)
     ]
     set_ids = count(1)
     for at in range(_QUESTION_AT, _QUESTION_AT + NAME_LEN_MAX):
         for keys, elements, folded in groups:
-            length, is_key = len(keys[0]), compare(uapi.NFT_CMP_EQ, keys[0])
+            length, is_key = len(keys[0]), nl.compare(keys[0])
             if len(keys) > 1:
                 set_id = next(set_ids)
                 yield from _anonymous_set(set_id, keys, elements)
-                is_key = expression(
+                is_key = nl.expression(
                     "lookup",
                     attribute(uapi.NFTA_LOOKUP_SET, _ANONYMOUS),
                     number(uapi.NFTA_LOOKUP_SET_ID, set_id),
@@ -361,17 +330,17 @@ def _names(patterns: Collection[str]) -> Iterator[Message]:
                 )
             yield rule(
                 "names",
-                load(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, at, length),
+                nl.transport(at, length),
                 folded,
                 is_key,
-                verdict(uapi.NFT_GOTO, "hold"),
+                nl.verdict(uapi.NFT_GOTO, "hold"),
             )
         yield rule(
             "names",
-            match(uapi.NFT_PAYLOAD_TRANSPORT_HEADER, at, uapi.NFT_CMP_EQ, b"\0"),
-            verdict(uapi.NF_ACCEPT),
+            nl.match(at, b"\0"),
+            nl.ACCEPT,
         )
-    yield rule("names", verdict(uapi.NFT_GOTO, "hold"))
+    yield rule("names", nl.verdict(uapi.NFT_GOTO, "hold"))
 
 
 def _anonymous_set(set_id: int, keys: list[bytes], elements: bytes) -> Iterator[Message]:
@@ -379,14 +348,14 @@ def _anonymous_set(set_id: int, keys: list[bytes], elements: bytes) -> Iterator[
     definition = (
         attribute(uapi.NFTA_SET_NAME, _ANONYMOUS)
         + number(uapi.NFTA_SET_FLAGS, uapi.NFT_SET_ANONYMOUS | uapi.NFT_SET_CONSTANT)
-        + number(uapi.NFTA_SET_KEY_TYPE, TYPE_INTEGER)
+        + number(uapi.NFTA_SET_KEY_TYPE, nl.TYPE_INTEGER)
         + number(uapi.NFTA_SET_KEY_LEN, len(keys[0]))
-        + nested(uapi.NFTA_SET_DESC, number(uapi.NFTA_SET_DESC_SIZE, len(keys)))
+        + nl.nested(uapi.NFTA_SET_DESC, number(uapi.NFTA_SET_DESC_SIZE, len(keys)))
         + number(uapi.NFTA_SET_ID, set_id)
     )
     yield uapi.NFT_MSG_NEWSET, uapi.NLM_F_CREATE, definition
     content = attribute(uapi.NFTA_SET_ELEM_LIST_SET, _ANONYMOUS)
-    content += nested(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, elements)
+    content += nl.nested(uapi.NFTA_SET_ELEM_LIST_ELEMENTS, elements)
     yield (
         uapi.NFT_MSG_NEWSETELEM,
         uapi.NLM_F_CREATE,
@@ -395,13 +364,13 @@ def _anonymous_set(set_id: int, keys: list[bytes], elements: bytes) -> Iterator[
 
 
 def _fill(name: str, keys: Iterable[bytes]) -> Iterator[Message]:
-    yield flush_set(name)
-    yield from set_elements(name, map(element, keys))
+    yield nl.flush_set(name)
+    yield from nl.set_elements(name, map(nl.element, keys))
 
 
 def _limit(per_s: int, burst: int, *, of_bytes: bool) -> bytes:
     rate = number(uapi.NFTA_LIMIT_RATE, per_s, 8) + number(uapi.NFTA_LIMIT_UNIT, 1, 8)
-    return expression(
+    return nl.expression(
         "limit",
         rate,
         number(uapi.NFTA_LIMIT_BURST, burst),

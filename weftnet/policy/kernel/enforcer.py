@@ -25,7 +25,6 @@ from weftnet.linux.packet_filter.nft_counters import list_counters
 from weftnet.linux.packet_filter.nft_events import NftEvents
 from weftnet.linux.packet_filter.nft_parts import Part
 from weftnet.linux.packet_filter.table_owner import TableOwner
-from weftnet.linux.packet_filter.table_watch import TableWatch
 from weftnet.linux.packet_filter.tables import Table
 from weftnet.policy.kernel.layout import (
     BRIDGED,
@@ -61,8 +60,7 @@ class Enforcer:
         self._installed = Notification()
         self._lock = anyio.Lock()
         self._wanted: Tables | None = None
-        watch = TableWatch(NAME, (ROUTED, BRIDGED))
-        self._owner = TableOwner("network policy", watch, reduced, on_lapse)
+        self._owner = TableOwner("network policy", NAME, (ROUTED, BRIDGED), reduced, on_lapse)
         #: Whether the last ``compute`` has raised.
         self._has_failed = False
         self._repairs = Reconciler(

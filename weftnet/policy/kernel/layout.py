@@ -59,6 +59,7 @@ from weftnet.linux.packet_filter.tables import (
     Chain,
     LiveSet,
     Set,
+    SetOf,
     Table,
     name_in,
 )
@@ -194,8 +195,8 @@ def routed_table(content: Table, entries: Entries, pods: Collection[LocalPod]) -
     used = (
         Traffic(path, family) for family in families for path in Path if path is not Path.GROUPS
     )
-    maps = {_map(each): (ADDRESSES[each.family], entries.get(each, {})) for each in used}
-    return msgspec.structs.replace(content, sets=sets, maps=maps, chains=chains)
+    sets |= {_map(each): _verdicts(ADDRESSES[each.family], entries, each) for each in used}
+    return msgspec.structs.replace(content, sets=sets, chains=chains)
 
 
 def _is_relayed(family: Family) -> _Rule:
@@ -254,8 +255,8 @@ def bridged_table(
     chains["forward"] = _base("forward", _BRIDGE_FILTER, *forward)
     chains["input"] = _base("input", _BRIDGE_FILTER, *arriving, [*foreign, _FROM_POD, *_DROP])
     used = (Traffic(Path.GROUPS, each) for each in families)
-    maps = {_map(each): (PORTS, entries.get(each, {})) for each in used}
-    return msgspec.structs.replace(content, sets=sets, maps=maps, chains=chains)
+    sets |= {_map(each): _verdicts(PORTS, entries, each) for each in used}
+    return msgspec.structs.replace(content, sets=sets, chains=chains)
 
 
 def _accept_unicast(family: Family) -> Iterator[_Rule]:
@@ -342,6 +343,10 @@ def _enclosing_network(addresses: Collection[str]) -> Network:
 
 def _map(traffic: Traffic) -> str:
     return name_in(traffic.family, _MAPS[traffic.path])
+
+
+def _verdicts(key: SetOf, entries: Entries, traffic: Traffic) -> Set:
+    return SetOf(key.parts, is_map=True), frozenset(entries.get(traffic, {}).items())
 
 
 def _lookup(key: Command, traffic: Traffic) -> Command:
