@@ -16,9 +16,9 @@ from tests.api.views import SEEDED, seen
 from tests.tree import ROOT
 from weftnet.api.node_view import Remedies
 from weftnet.api.views.warnings import warnings
-from weftnet.contract.advice import removal
+from weftnet.contract.advice import check_host, removal
 from weftnet.contract.members import LOST_ADMIN_REMEDY, MemberRecord, MemberRole, MembersView
-from weftnet.contract.warnings import WarningCode
+from weftnet.contract.warnings import NodeWarning, WarningCode
 from weftnet.control.ping import causes
 from weftnet.control.ping.network import Network
 from weftnet.ipam.status import Waiting, WaitReason
@@ -129,6 +129,17 @@ def test_a_former_member_is_not_called_unreachable(role):
     assert "port" not in found.remedy
     assert f"'weft rmpeer {theirs.peer}'" in found.remedy
     assert not is_harmful(found.remedy)
+    dialled = NodeWarning(
+        WarningCode.PEER_UNREACHABLE, "", check_host(), "192.0.2.2", about=("192.0.2.2",)
+    )
+    known = replace(
+        view.membership, warnings=(dialled,), remembered={theirs.peer: "192.0.2.2:6783"}
+    )
+    (found,) = (
+        each for each in warnings(replace(view, membership=known)) if each.code is dialled.code
+    )
+    assert found.text.endswith(f" is {role}")
+    assert "port" not in found.remedy
     assert causes.gone(Network(view, {}), "h2", [], str(theirs.peer)).text == f"h2 is {role}"
 
 

@@ -51,6 +51,7 @@ def warnings(view: NodeView) -> list[NodeWarning]:
     found = [*view.mesh_warnings, *view.service_warnings]
     if view.clients:
         found = _without_clients(found, view)
+    found = [_about_former_member(each, view) or each for each in found]
     found += _faulty_links(view)
     found += _failing_tasks(view)
     if view.ipam is not None:
@@ -111,6 +112,22 @@ def _without_clients(found: list[NodeWarning], view: NodeView) -> list[NodeWarni
         for each in found
         if not (each.code is WarningCode.PEER_UNREACHABLE and texts.issuperset(each.about))
     ]
+
+
+def _about_former_member(warning: NodeWarning, view: NodeView) -> NodeWarning | None:
+    """Reword the warning about a configured peer if the host at its address has been shut out."""
+    if warning.code is not WarningCode.PEER_UNREACHABLE or not (view.members and warning.subject):
+        return None
+    name, _ = _known_hosts(view).get(warning.about[0], ("", ""))
+    if (member := by_name(view.members.members).get(name)) is None or not member.role.is_former:
+        return None
+    remedy = (
+        "to admit it again, run 'weft invite' on an admin; only if no node will run there again, "
+        f"run 'weft forget {warning.subject}', which ends the dialling"
+    )
+    return replace(
+        warning, text=f"peer {warning.subject}, {member}, is {member.role}", remedy=remedy
+    )
 
 
 def _with_nicks(warning: NodeWarning, view: NodeView) -> NodeWarning:
