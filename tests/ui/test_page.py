@@ -47,7 +47,11 @@ for (const element of document.querySelectorAll("body *")) {
   const ground = dot ? rgb(getComputedStyle(element.previousElementSibling).fill) : behind(element);
   const [one, other] = [rgb(isPicture ? style.fill : style.color), ground].map(light);
   const contrast = (Math.max(one, other) + 0.05) / (Math.min(one, other) + 0.05);
-  if (contrast < 4.5) found.push(`${element.textContent}: ${contrast.toFixed(2)}`);
+  let isDimmed = false;
+  for (let one = element; one; one = one.parentElement) {
+    isDimmed ||= getComputedStyle(one).opacity < 1;
+  }
+  if (contrast < 4.5 || isDimmed) found.push(`${element.textContent}: ${contrast.toFixed(2)}`);
 }
 return found;
 """
@@ -132,9 +136,9 @@ def test_faults_are_shown_and_read_aloud(serve: Serve, chromium: Browser) -> Non
 def test_texts_are_readable(serve: Serve, chromium: Browser, scheme: str) -> None:
     chromium.prefer(prefers_color_scheme=scheme)
     site = serve(replace(SimulatedMeshView.of(5), used=0.99))
-    for size in (5, 60):
+    for size, find in ((5, "h2"), (60, "")):
         site.network = replace(SimulatedMeshView.of(size), used=0.99)
-        chromium.open(f"{site.page}?host={name_of(2)}")
+        chromium.open(f"{site.page}?host={name_of(2)}&find={find}")
         chromium.until_text("#live", "Live")
         assert chromium.run(_FAINT_TEXTS) == []
     ground = chromium.run("return getComputedStyle(document.body).backgroundColor")
@@ -343,7 +347,6 @@ def test_a_node_that_does_not_respond(serve: Serve, chromium: Browser) -> None:
     assert chromium.text(".facts") == "no response"
     assert "All is well" not in chromium.text("#attention")
     assert chromium.run(_FAINT_TEXTS) == []
-    assert chromium.run("return getComputedStyle(document.querySelector('main')).opacity") == "1"
     assert chromium.run(
         f"scrollTo(0, 9999); {_IN_VIEW.replace('return', 'return scrollY &&')}", "#live"
     )

@@ -186,7 +186,7 @@ async def test_faults_are_seen_at_a_glance(tmp_path: Path) -> None:
 def browse(address: str, directory: Path) -> None:
     """Open the page as a user does, and find each fault on it."""
     with browser(directory) as chromium:
-        chromium.resize(1280, 800)
+        chromium.resize(1280, 630)
         chromium.open(f"http://{address}/ui")
         chromium.until_text(".facts", "1 unreachable")
         chromium.until_text(".facts", "1 slow")
