@@ -132,12 +132,9 @@ def test_a_former_member_is_not_called_unreachable(role):
     dialled = NodeWarning(
         WarningCode.PEER_UNREACHABLE, "", check_host(), "192.0.2.2", about=("192.0.2.2",)
     )
-    known = replace(
-        view.membership, warnings=(dialled,), remembered={theirs.peer: "192.0.2.2:6783"}
-    )
-    (found,) = (
-        each for each in warnings(replace(view, membership=known)) if each.code is dialled.code
-    )
+    known = replace(view.membership, remembered={str(theirs.peer): "192.0.2.2:6783"})
+    view = replace(view, membership=known, mesh_warnings=(dialled,))
+    (found,) = (each for each in warnings(view) if each.code is dialled.code)
     assert found.text.endswith(f" is {role}")
     assert "port" not in found.remedy
     assert causes.gone(Network(view, {}), "h2", [], str(theirs.peer)).text == f"h2 is {role}"
