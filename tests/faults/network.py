@@ -106,6 +106,12 @@ async def notrack(scene: Scene) -> Staged:
     await scene.faulty.sh("iptables -t raw -D PREROUTING -j NOTRACK")
 
 
+async def nat_rule(rule: str, scene: Scene) -> Staged:
+    await scene.faulty.sh(f"iptables -t nat -A {rule}")
+    yield
+    await scene.faulty.sh(f"iptables -t nat -D {rule}")
+
+
 # --- the host's routes ---------------------------------------------------------------------------
 
 

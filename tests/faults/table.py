@@ -268,6 +268,27 @@ _NETWORK = {
             stops=(OUTBOUND,),
         ),
     ),
+    "a port forward or a masquerade that names no interface": (
+        Fault(
+            "port-forward",
+            partial(network.nat_rule, "PREROUTING -p tcp --dport 9 -j REDIRECT --to-ports 8080"),
+            Finding("warn", "NAT rules", "--dport 9 -j REDIRECT", advice="-i eth0"),
+        ),
+        Fault(
+            "forced-resolver",
+            partial(network.nat_rule, "PREROUTING -p udp --dport 53 -j REDIRECT --to-ports 5353"),
+            Finding("warn", "NAT rules", "--dport 53 -j REDIRECT", advice="-i eth0"),
+        ),
+        Fault("masquerade-all", partial(network.nat_rule, "POSTROUTING -j MASQUERADE"), HARMLESS),
+    ),
+    "a NAT rule redirects all UDP": (
+        Fault(
+            "udp-redirected",
+            partial(network.nat_rule, "PREROUTING ! -i eth0 -p udp -j REDIRECT --to-ports 5353"),
+            Finding("fail", "NAT rules", "-p udp -j REDIRECT", advice="-i eth0"),
+            stops=(OUTBOUND, NAMES),
+        ),
+    ),
     "a VPN's default route": (
         Fault("vpn-default-route", partial(network.vpn_routes, "0.0.0.0/1 128.0.0.0/1"), HARMLESS),
     ),

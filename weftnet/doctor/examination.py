@@ -50,6 +50,7 @@ from weftnet.host.firewall import (
 from weftnet.host.firewall.chain_analysis import Scope
 from weftnet.host.firewall.chain_flows import Overlay
 from weftnet.host.firewall.firewall import try_rules
+from weftnet.host.firewall.translations import find_translations
 from weftnet.host.needed_settings import kernel_tables, sysctl, warnings_of
 from weftnet.host.range_watch import range_warnings
 from weftnet.linux import kernel
@@ -62,6 +63,8 @@ from weftnet.migration import leftovers
 from weftnet.migration.conflicts import check_devices
 from weftnet.options.node import LaunchOptions
 
+#: The proofs whose packets the host's NAT rules apply to.
+_ROUTED_PROOFS: Final = ("name server", "outbound NAT")
 _REACHABLE_MS: Final = "5000"
 _MAINTAINED: Final = "the node corrects that within a minute; if it does not, see the node's log"
 
@@ -114,6 +117,7 @@ async def _examine(options: DoctorOptions) -> list[Check]:
             checks.append(Check("nft", WARN, problem, "upgrade nftables"))
         checks += await _guarded("nftables", _nftables, options)
         checks += await _guarded("forward policy", _forward_policy, options)
+        checks += await _guarded("NAT rules", _nat_rules, options)
         checks += await _guarded("iptables", _iptables, options)
         checks += await _guarded("Weave Net", _weave_net, options)
     checks += examine_docker(options.files)
@@ -322,6 +326,17 @@ async def _forward_policy(options: DoctorOptions) -> list[Check]:
             check = Check(name, result, detail, "" if result == OK else blocker.remedy)
         checks.append(check)
     return checks
+
+
+async def _nat_rules(options: DoctorOptions) -> list[Check]:
+    """Check whether other programs' NAT rules take packets of containers."""
+    name, spares_bridged = "NAT rules", _manages_rules(options)
+    overlay = await _overlay(options, options.bridge)
+    found = await find_translations(overlay, spares_bridged=spares_bridged)
+    has_failed = any(each.state == FAIL and each.name in _ROUTED_PROOFS for each in options.proofs)
+    state = WARN if spares_bridged and not has_failed else FAIL
+    checks = [Check(name, state, f"{each.chain}: {each.detail}", each.remedy) for each in found]
+    return checks or [Check(name, OK, "none takes packets of containers by accident")]
 
 
 async def _overlay(options: DoctorOptions, bridge: str) -> Overlay:

@@ -75,8 +75,8 @@ class Chain(msgspec.Struct, frozen=True, order=True):
     @property
     def is_iptables(self) -> bool:
         """True if the chain is named like a built-in chain of iptables, whoever has created it."""
-        is_named = self.table in ("filter", "mangle", "raw") and self.name == self.hook.upper()
-        return self.family in ("ip", "ip6") and is_named
+        is_named = self.table in ("filter", "mangle", "nat", "raw")
+        return self.family in ("ip", "ip6") and is_named and self.name == self.hook.upper()
 
     @property
     def is_firewalld(self) -> bool:

@@ -87,6 +87,9 @@ _TARGETS: Final = {each.upper(): each for each in _VERDICTS} | {
     "NFQUEUE": UNKNOWN,
     "QUEUE": UNKNOWN,
 }
+#: The statements of nft, and the targets of iptables, that translate a packet or divert it.
+_NAT: Final = ("dnat", "masquerade", "netmap", "redirect", "snat", "tproxy")
+_NAT_TARGET: Final = re.compile(rf"-j ({'|'.join(_NAT).upper()})\b")
 #: iptables modules (``-m NAME``) that match nothing by themselves, but only by their options.
 _MODULES: Final = frozenset(
     {"comment", "conntrack", "icmp", "icmp6", "iprange", "multiport", "sctp", "state", "tcp", "udp"}
@@ -154,6 +157,13 @@ class Rule(msgspec.Struct, frozen=True, gc=False):
     def refuses(self) -> bool:
         """True if the rule drops or rejects the packets that match it."""
         return self.verdict in REFUSALS
+
+    @property
+    def translates(self) -> bool:
+        """True if the rule has a NAT or TPROXY statement."""
+        if isinstance(self.listed, str):
+            return _NAT_TARGET.search(self.listed) is not None
+        return any(name in (each or ()) for each in self.listed for name in _NAT)
 
     def __str__(self) -> str:
         return "".join(each if each.isprintable() else "?" for each in _text(self.listed)).strip()
@@ -240,7 +250,7 @@ def _nft_rules(rule: dict[str, Any]) -> list[Rule]:
             # last case handles.
             case {"xt": {"type": "target", "name": str(name)}}:
                 outcomes = [Rule((), _TARGETS.get(name, ""))]
-            case {"mangle": _}:
+            case dict() if statement.keys() & {"mangle", *_NAT}:
                 outcomes = [Rule((), "")]
             case {"vmap": {"key": key, "data": {"set": list(elements)}}}:
                 outcomes = [_nft_element(key, each) for each in elements]

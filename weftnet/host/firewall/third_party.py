@@ -146,7 +146,7 @@ async def open_chains(overlay: Overlay, backend: Backend) -> Opened:
         NftError: the chains cannot be listed.
     """
     found = Opened()
-    for chains in by_table(await _chains(backend)):
+    for chains in by_table(await filter_chains(backend)):
         found.read |= {(each.table, each.name) for each in chains}
         if await _is_unreadable(chains[0]):
             continue  # weft doctor reports what is missing
@@ -220,7 +220,7 @@ async def close_chains(bridge: str) -> None:
     Raises:
         NftError: a tool refused.
     """
-    found = await _chains(Backend.AUTO if nft.have_nft() else Backend.LEGACY)
+    found = await filter_chains(Backend.AUTO if nft.have_nft() else Backend.LEGACY)
     for chains in by_table(each for each in found if each.hook == FORWARD):
         if not chains[0].is_legacy or await has_tool(chains[0]):
             await converge(chains, partial(edits, chains[0], bridge=bridge))
@@ -235,8 +235,8 @@ async def find_blockers(overlay: Overlay, backend: Backend = Backend.AUTO) -> li
         NftError: a tool refused, or is missing.
     """
     found: list[Blocker] = []
-    managed = await _chains(backend)
-    for chains in by_table(await _chains(Backend.AUTO)):
+    managed = await filter_chains(backend)
+    for chains in by_table(await filter_chains(Backend.AUTO)):
         if await _is_unreadable(first := chains[0]):
             detail = "this table may drop frames of containers, but cannot be read"
             found.append(Blocker(str(first), detail, f"install {first.tool}", Scope.PARTIAL))
@@ -249,7 +249,8 @@ async def find_blockers(overlay: Overlay, backend: Backend = Backend.AUTO) -> li
     return found
 
 
-async def _chains(backend: Backend) -> list[Chain]:
+async def filter_chains(backend: Backend) -> list[Chain]:
+    """List the third-party chains that may drop the overlay's traffic. May raise NftError."""
     found: list[Chain] = []
     if backend in (Backend.AUTO, Backend.NFT):
         listed = third_party_chains(await nft.list_chains("filter"))
@@ -320,7 +321,7 @@ async def _examine(chains: list[Chain], editor: Editor, overlay: Overlay) -> lis
         for rule in planned.unreached[:1] if is_edited else ():
             detail = f"the rule '{rule}' has no effect on containers"
             remedy = "move it ahead of the rule that drops all packets"
-            found.append(Blocker(_place(chain, rule), detail, remedy, Scope.PARTIAL))
+            found.append(Blocker(place(chain, rule), detail, remedy, Scope.PARTIAL))
     return found
 
 
@@ -374,8 +375,9 @@ def _denies(
             remedy = "if that is not wanted, remove it with firewall-cmd"
         elif chain.hook == "prerouting" and (names := shielded(rule, bridge)):
             remedy = f"keep the rule, which protects {min(names)}; give that network another subnet"
-        yield Blocker(_place(chain, rule), f"the rule '{rule}'{more} {effect}", remedy, scope)
+        yield Blocker(place(chain, rule), f"the rule '{rule}'{more} {effect}", remedy, scope)
 
 
-def _place(chain: Chain, rule: Rule) -> str:
+def place(chain: Chain, rule: Rule) -> str:
+    """Name the chain of a rule that the base chain ``chain`` leads to."""
     return str(replace(chain, name=rule.chain))
