@@ -286,7 +286,7 @@ _NETWORK = {
             "udp-redirected",
             partial(network.nat_rule, "PREROUTING ! -i eth0 -p udp -j REDIRECT --to-ports 5353"),
             Finding("fail", "NAT rules", "-p udp -j REDIRECT", advice="-i eth0"),
-            stops=(OUTBOUND, NAMES),
+            stops=(OUTBOUND,),
         ),
     ),
     "a VPN's default route": (
