@@ -4,6 +4,7 @@ import json
 import re
 from collections import defaultdict
 
+from msgspec import to_builtins
 from msgspec.structs import replace
 
 from tests.api.views import SEEDED, node, seen
@@ -44,8 +45,8 @@ def test_the_report_keeps_its_sentences_and_adds_records():
 
 def test_reports_of_other_releases_are_read():
     assert from_report({"Warnings": ["a sentence"]}) == []
-    newer = {**LOOP.record(), "Code": "not-invented-yet"}
-    assert from_report({"WarningDetails": [newer, LOOP.record()]}) == [LOOP]
+    newer = {**to_builtins(LOOP), "Code": "not-invented-yet"}
+    assert from_report({"WarningDetails": [newer, to_builtins(LOOP)]}) == [LOOP]
 
 
 def test_the_metric_has_a_series_for_every_code():

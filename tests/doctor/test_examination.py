@@ -13,6 +13,7 @@ from pathlib import Path
 
 import anyio
 import pytest
+from msgspec import to_builtins
 
 from tests.control.processes import ROOT, weft
 from tests.host.firewall.kernels import lacking
@@ -283,7 +284,7 @@ def test_a_running_node_has_the_word_on_what_it_checks_itself() -> None:
     assert "--ipalloc-range" not in str(examined(is_range_in_use=True))
     assert faults() == []
     off = NodeWarning(WarningCode.FORWARDING_DISABLED, "it is off", "turn it on")
-    report = {"WarningDetails": [off.record()]}
+    report = {"WarningDetails": [to_builtins(off)]}
     options = DoctorOptions("weave", RANGE, node=report)
     checks = [each for each in doctor.examine(options) if each.name == "ip_forward"]
     assert checks == [Check("ip_forward", "fail", off.text, off.remedy, off.code)]
@@ -462,7 +463,7 @@ def test_the_remedies_for_network_managers_need_no_file_of_ours(tmp_path: Path) 
 
 def faults(*warnings):
     """Return the checks that do not pass while the running node has these warnings."""
-    report = {"WarningDetails": [each.record() for each in warnings]}
+    report = {"WarningDetails": to_builtins(list(warnings))}
     return examined(node=report, is_range_in_use=True)
 
 

@@ -183,10 +183,6 @@ class NodeWarning(msgspec.Struct, frozen=True, rename="pascal"):
         """Text and remedy, followed by the code under which the manual explains the warning."""
         return f"{self} [{self.code}]"
 
-    def record(self) -> dict[str, str]:
-        """Return the warning as an element of ``WarningDetails`` in a JSON report."""
-        return dict(msgspec.to_builtins(self))
-
 
 def not_writable(cause: str) -> NodeWarning:
     """Return the warning for a failed write to the state directory."""
