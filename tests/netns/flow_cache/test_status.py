@@ -7,6 +7,8 @@ from typing import Any
 import pytest
 
 from tests.cached_stream import CLIENT, SERVER
+from tests.netns.addresses import until_up
+from tests.netns.stopping import killed
 from tests.netns.support import netns
 from tests.waiting import until
 from weftnet.lab.lab import Lab
@@ -42,6 +44,20 @@ async def test_counters_reasons_and_reset() -> None:
         await until(stream_is_cached, "most of a stream is cached")
         assert (await cache())["Packets"] > 0
         assert " cached=true" in await host.weft_status("connections")
+
+        async def names_the_rule() -> bool:
+            reason = (await cache() or {}).get("Reason")
+            return reason == "a rule in table ip t, chain c needs each packet (log)"
+
+        # A new control finds a rule that was added while the router went on without it.
+        chain = "chain c { type filter hook forward priority 0; log group 1; }"
+        with killed(host, "control"):
+            await host.run("nft", f"table ip t {{ {chain}; }}")
+        await until_up(host)
+        await until(names_the_rule, "the rule turns the cache off")
+        assert not await stream_is_cached()
+        await host.run("nft", "delete table ip t")
+        await until(stream_is_cached, "the cache is on again")
 
         await host.run("tc", "qdisc", "add", "dev", server.port, "root", "pfifo")
         refused = [{"Interface": server.port, "Reason": f"{server.port} has the qdisc pfifo"}]
