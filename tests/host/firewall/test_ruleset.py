@@ -250,6 +250,8 @@ def test_third_party_chains() -> None:
         Chain("inet", "x", "p", "prerouting"),
         Chain("ip", "filter", "FORWARD"),
     ]
+    of_dns = chain("ip", "weave_dns", "keep_in", "prerouting", "nat")
+    assert third_party_chains([of_dns], types=("nat",)) == []
 
 
 FORWARD, NETWORK = Chain("ip", "filter", "FORWARD"), Overlay("weave", (OVERLAY.address.network,))

@@ -36,7 +36,7 @@ from weftnet.host.firewall.chain_rules import (
     Rule,
     Table,
 )
-from weftnet.host.firewall.ruleset import GUARD_PRIORITY, POLICY_TABLE, table_name
+from weftnet.host.firewall.ruleset import GUARD_PRIORITY, POLICY_TABLE, dns_table_name, table_name
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import TOOLS
 from weftnet.options.common import DEFAULT_BRIDGE
@@ -123,6 +123,7 @@ def third_party_chains(
         and chain["family"] in _NEEDED
         and chain.get("hook") in (_HOOKS if chain["family"] == BRIDGE else hooks)
         and chain["table"] not in (table_name(DEFAULT_BRIDGE), POLICY_TABLE, _KUBE_TABLE)
+        and chain["table"] != dns_table_name(DEFAULT_BRIDGE)
         and not chain["table"].startswith(table_name(""))
     )
 
