@@ -102,13 +102,17 @@ async def test_each_host_has_one_row_with_its_relay_release_and_role(tmp_path: P
             for width in (1360, 390):
                 chromium.resize(width, 900)
                 chromium.open(f"http://{address}/ui")
-                chromium.until_text("#attention", "have stopped answering by UDP: h3")
+                # After a minute, the silent connection is replaced by one that stays pending.
+                warned = "/stopped answering by UDP: h3|datagrams do not get through to h3/"
+                chromium.until(f"return {warned}.test(document.body.textContent)")
                 chromium.until_text("#list", "relayed by ")
                 chromium.until_text(".facts", "1 unreachable")
                 rows = {cells[0]: [cells[1], *cells[3:7]] for cells in chromium.run(HOST_ROWS)}
                 assert list(rows) == ["h4", "h3", "db (joined as h2)", "h1", "h6"]
                 assert rows["h1"][:3] == ["this host", VERSION, "admin"]
                 assert rows["h3"][0].startswith("relayed by ")
+                (cells,) = (each for each in chromium.run(HOST_ROWS) if each[0] == "h3")
+                assert cells[7:10] == ["–"] * 3, "a relayed host has no latency and no rates"
                 assert rows["h4"][:3] == ["unreachable", "–", "member"]
                 assert rows["h6"] == ["connected", VERSION, "member", key, cipher]
                 assert "connecting" not in chromium.text("body")
