@@ -85,7 +85,10 @@ class PerPacketWatch:
     async def _follow(self, events: NftEvents) -> None:
         while True:
             self._rules_read = 0
-            self._set(await self.check(events))
+            if await self.check(events) != self._published:
+                # A table that changes while it is being read may seem to have an unknown rule.
+                # The second check reads only such tables.
+                self._set(await self.check(events))
             await anyio.sleep(min(self._rules_read // _RULES_PER_S, _REREAD_S))
             with anyio.move_on_after(_POLL_S if self._sizes else _RETRY_S):
                 await wait_readable(events.fileno())
