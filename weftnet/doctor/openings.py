@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from weftnet.base.errors import PlatformError
 from weftnet.base.ip import Family
 from weftnet.contract.overlays import VXLAN_PORT_STEP
-from weftnet.doctor.check import OK, Check, Opening
+from weftnet.doctor.check import OK, WARN, Check, Opening
 from weftnet.linux.links import find_link_of
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import TOOLS, find_iptables, legacy_in_use
@@ -44,11 +44,17 @@ def untested(port: int, reason: str) -> Check:
 
 
 async def with_command(check: Check) -> Check:
-    """Add the command for a check's opening to its remedy, if this host has a firewall."""
+    """Add the command for a check's opening to its remedy, if this host has a firewall.
+
+    A check that no probe could make becomes a warning if firewalld says that the port is closed.
+    """
     command = ""
     if (opening := check.opening) is not None:
         with suppress(PlatformError):  # The check "forward policy" reports unreadable rules.
             command = await _ufw(opening) or await _firewalld(opening) or await _chains(opening)
+            if check.state == OK and await _firewalld_lacks(opening):
+                detail = f"{check.detail}; firewalld does not list them as open"
+                check = replace(check, state=WARN, detail=detail)
     if not command:
         return check
     advice = f"if this host's firewall closes them, {command}"
@@ -85,6 +91,14 @@ async def _firewalld(opening: Opening) -> str:
         added = (f"--add-port={ports}/{protocol}" for protocol, ports in opening.ports.items())
         words = f"--zone={await _zone(opening.source)} {' '.join(added)}"
     return f"run '{_FIREWALLD} --permanent {words} && {_FIREWALLD} {words}'"
+
+
+async def _firewalld_lacks(opening: Opening) -> bool:
+    """Return whether firewalld runs, and the uplink's zone does not list the TCP port."""
+    if (zone := await _zone(opening.source)) in ("", "trusted"):
+        return False
+    query = f"--query-port={opening.ports['tcp']}/tcp"
+    return await _ask(_FIREWALLD, f"--zone={zone}", query) != "yes"
 
 
 async def _zone(source: str) -> str:

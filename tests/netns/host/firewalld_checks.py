@@ -77,7 +77,12 @@ async def check_closed_ports(firewalld: Firewalld) -> None:
     async with Lab(2, containers=0) as lab:
         host, peer = lab.hosts
         await firewalld.start(host)
-        await lab.start_weft()
+        await firewalld.command(host, "--remove-port=6783/tcp")
+        await host.start_weft(peers=[])
+        found = await until_check(host, "ports", "warn", "firewalld does not list them")
+        await follow(host, found, "firewall-cmd --permanent --zone=public ")
+        await until_check(host, "ports", "ok", "were not tested")
+        await peer.start_weft(peers=[host.address])
         await until_check(host, "ports", "ok", "TCP 6783 is open to h2")
         changes = {"work": "--change-interface=eth0", "dmz": f"--add-source={peer.address}"}
         for zone, change in changes.items():

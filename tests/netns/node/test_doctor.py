@@ -102,7 +102,8 @@ async def test_all_is_well_only_if_packets_have_passed():
         assert checks["outbound NAT"].endswith(f"leave as {first.address}")
 
         fault = tc(ports["a"], "egress", DROP)
-        await stage(first, fault, ("fail", "containers", f"host to a ({guests['a'].address})"))
+        cut_off = ("fail", "containers", f"host to a ({guests['a'].address})")
+        await stage(first, fault, cut_off, ("warn", "name server", "queries from a to"))
         fault = nft("nat hook postrouting priority 50", "udp dport 9 snat to ip saddr")
         await stage(first, fault, ("fail", "outbound NAT", "untranslated"))
 

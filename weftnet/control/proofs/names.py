@@ -15,7 +15,7 @@ import dns.rcode
 from weftnet.base.ip import Address, split_host_port
 from weftnet.base.text import list_some
 from weftnet.control.proofs.exchange import Probe, Sender, exchange
-from weftnet.doctor.check import FAIL, OK, Check, Opening
+from weftnet.doctor.check import FAIL, OK, WARN, Check, Opening
 from weftnet.nameserver.forwarder import PORT
 from weftnet.nameserver.status import NamesView
 
@@ -36,8 +36,8 @@ def prove_names(names: NamesView, host: Sender, senders: Sequence[Sender]) -> Ch
     if not names.addresses:
         return Check(NAME, OK, "it has no address on this host, so it was not queried")
     query = dns.message.make_query(f"{_LABEL}.{names.domain}", "A")
-    # The probes, grouped by the server's address and by whether the clients are containers.
-    probes: dict[tuple[str, bool], list[Probe]] = {}
+    # The probes and their senders' labels, by server and by whether the senders are containers.
+    probes: dict[tuple[str, bool], list[tuple[Probe, str]]] = {}
     for text in names.addresses[:_ADDRESSES_MAX]:
         server, port = _server(text)
         clients = [(host, server)]
@@ -50,13 +50,19 @@ def prove_names(names: NamesView, host: Sender, senders: Sequence[Sender]) -> Ch
         for client, source in clients:
             if (sock := client.open(source, socket.SOCK_DGRAM)) is not None:
                 probe = Probe(sock, (str(server), port), query.to_wire(), partial(_answers, query))
-                probes.setdefault((text, client is not host), []).append(probe)
-    exchange((probe for group in probes.values() for probe in group), _TIMEOUT_S)
+                probes.setdefault((text, client is not host), []).append((probe, client.label))
+    exchange((probe for group in probes.values() for probe, _ in group), _TIMEOUT_S)
+    result = Check(NAME, OK, f"it responds at {list_some(names.addresses)}")
     for (text, from_containers), sent in sorted(probes.items(), key=lambda each: not each[0][1]):
-        counted = [each for each in sent if not (from_containers and each.is_refused)]
-        if counted and not any(each.is_answered for each in counted):
+        counted = [(one, label) for one, label in sent if not (from_containers and one.is_refused)]
+        if not (lost := [label for one, label in counted if not one.is_answered]):
+            continue
+        if len(lost) == len(counted):
             return _failure(text, host.ifname, from_containers=from_containers)
-    return Check(NAME, OK, f"it responds at {list_some(names.addresses)}")
+        detail = f"queries from {list_some(lost)} to {text} get no response"
+        remedy = "if no other check names the container, look at its firewall and the host's rules"
+        result = Check(NAME, WARN, detail, remedy)
+    return result
 
 
 def _server(text: str) -> tuple[Address, int]:

@@ -53,6 +53,8 @@ _HOOKS: Final = (*_BETWEEN, "input", "output")
 _NEEDED: Final = {"ip": {"ip"}, "inet": {"ip"}, "ip6": {"ip6"}, BRIDGE: {"ip", "arp"}}
 #: kube-proxy's nftables table is skipped, because it has no default and is too large to list.
 _KUBE_TABLE: Final = "kube-proxy"
+#: The node's tables whose names do not begin with "weave-".
+_OWN_TABLES: Final = (table_name(DEFAULT_BRIDGE), dns_table_name(DEFAULT_BRIDGE), POLICY_TABLE)
 
 
 class Chain(msgspec.Struct, frozen=True, order=True):
@@ -122,8 +124,7 @@ def third_party_chains(
         and chain.get("type", "filter") in types
         and chain["family"] in _NEEDED
         and chain.get("hook") in (_HOOKS if chain["family"] == BRIDGE else hooks)
-        and chain["table"] not in (table_name(DEFAULT_BRIDGE), POLICY_TABLE, _KUBE_TABLE)
-        and chain["table"] != dns_table_name(DEFAULT_BRIDGE)
+        and chain["table"] not in (*_OWN_TABLES, _KUBE_TABLE)
         and not chain["table"].startswith(table_name(""))
     )
 
