@@ -137,6 +137,15 @@ async def test_what_nft_omits_is_a_condition() -> None:
 
 
 @in_netns
+async def test_a_deny_that_iptables_lists_without_its_condition_holds() -> None:
+    sh("iptables-nft -P FORWARD DROP")
+    sh("nft 'add rule ip filter FORWARD ip saddr { 192.0.2.8, 192.0.2.99 } drop'")
+    await Firewall(HostRules()).reconcile()
+    listed = sh("nft list chain ip filter FORWARD")
+    assert listed.index("192.0.2.99") < listed.index("weft weave")
+
+
+@in_netns
 async def test_verdict_maps() -> None:
     sh(
         "nft 'table inet t { chain no { drop; }; chain f { type filter hook forward priority 0;"

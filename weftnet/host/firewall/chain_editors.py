@@ -3,11 +3,11 @@
 There is one editor for legacy iptables and ebtables, one for iptables-nft, and one for nft.
 
 A table of iptables-nft is read with iptables-nft, because nft does not show the options of iptables
-extensions. If iptables-nft refuses, as it does for rules that it cannot express, nft reads the
-table. Even if iptables-nft has read a table, nft makes the changes wherever possible. The reason is
-that the node marks its rules with comments. iptables can read a comment that nft wrote, but
-``nft list ruleset`` either loses a comment that iptables wrote, or prints it in a form that nft
-cannot load.
+extensions. nft reads the table if it has a rule that iptables-nft cannot express, for which that
+tool either fails or silently omits a condition. Even if iptables-nft has read a table, nft makes
+the changes wherever possible. The reason is that the node marks its rules with comments. iptables
+can read a comment that nft wrote, but ``nft list ruleset`` either loses a comment that iptables
+wrote, or prints it in a form that nft cannot load.
 
 Tables may hold long ban lists, so they are parsed in a worker thread.
 """
@@ -82,23 +82,13 @@ async def read_table(chains: Sequence[Chain]) -> Editor:
     is_iptables = all(each.is_iptables for each in chains)
     if is_iptables and (tool := await find_iptables("nf_tables", chain.family)):
         try:
-            if chain.name in (table := await _list(tool, chain)).chains:
+            table = await _list(tool, chain)
+            rules = await nft.list_rules(chain.family, chain.table)
+            if chain.name in table.chains and not any(each.needs_nft() for each in rules):
                 return _IptablesNft(tool, chain, table)
         except NftError as err:
             log.debug("iptables cannot read the table, nft does", extra=kv(err=str(err)))
     return _Nft(chain, await _list_by_nft(chain))
-
-
-async def read_exactly(chains: Sequence[Chain]) -> Table:
-    """Read a table like :func:`read_table`, but with nft if iptables would list a rule wrongly.
-
-    iptables-nft silently leaves out some expressions of the rules that nft has added to its tables.
-    """
-    chain, table = chains[0], (await read_table(chains)).table
-    if chain.is_legacy or table.listed_by_nft:
-        return table
-    rules = await nft.list_rules(chain.family, chain.table)
-    return await _list_by_nft(chain) if any(each.needs_nft() for each in rules) else table
 
 
 async def _list_by_nft(chain: Chain) -> Table:

@@ -25,7 +25,7 @@ from weftnet.base.reconciler import keep_running
 from weftnet.base.threads import run_in_thread
 from weftnet.contract.ipc import PerPacketReasons
 from weftnet.host.firewall.chain_analysis import Chain
-from weftnet.host.firewall.chain_editors import read_exactly
+from weftnet.host.firewall.chain_editors import read_table
 from weftnet.host.firewall.chain_rules import BUILT_IN
 from weftnet.host.firewall.per_packet import Traffic, search
 from weftnet.linux import uapi
@@ -157,7 +157,7 @@ class PerPacketWatch:
         family, name = chains[0].family, chains[0].table
         if not chains[0].is_legacy and await run_in_thread(nft_chains.is_dormant, family, name):
             return {}
-        table = await read_exactly(chains)
+        table = (await read_table(chains)).table
         self._rules_read += sum(map(len, table.chains.values()))
         where = f"{chains[0].tool} {name}" if chains[0].is_legacy else f"table {family} {name}"
         in_set = cache(partial(nft_chains.stateful_name_in_set, family, name))
