@@ -353,10 +353,10 @@ async def test_only_changed_filter_tables_are_read(
 ) -> None:
     sh(f"nft -f {VECTORS}/host.nft; iptables-nft-restore < {VECTORS}/host.iptables")
     read: list[str] = []
-    real = vars(per_packet_watch)["read_exactly"]
+    real = vars(per_packet_watch)["read_table"]
     monkeypatch.setattr(
         per_packet_watch,
-        "read_exactly",
+        "read_table",
         lambda chains: read.append(chains[0].table) or real(chains),
     )
     with checking() as check:
