@@ -42,7 +42,7 @@ from weftnet.state.store import state_path
 _NODE: Final = "node"
 _OPTIONS: Final = "options"
 #: Time-out of each request to the node. The node ends its proofs a second before this time.
-TIMEOUT_S: Final = 4.5
+TIMEOUT_S: Final = 7.0
 _LAUNCH: Final = "run 'weft launch --detach'"
 _HANGS: Final = (
     "check the host's load, and the node's limits of CPU and open files; the watchdog restarts a "

@@ -32,8 +32,8 @@ from weftnet.doctor.check import FAIL, OK, WARN, Check
 from weftnet.doctor.openings import PORTS
 from weftnet.state.store import StateStore
 
-#: Time limit for all proofs. ``weft doctor`` waits a second longer.
-DEADLINE_S: Final = 3.5
+#: Time limit for all proofs, of which lost probes take 2 s. ``weft doctor`` waits 1 s longer.
+DEADLINE_S: Final = 6.0
 _STATE: Final = "state file"
 _AUDIT: Final = "audit"
 _ROUTER: Final = "router"
