@@ -395,6 +395,8 @@ class Attaching:
             except WriteError, anyio.get_cancelled_exc_class():  # a full or a hanging disk
                 if not unreleased:  # otherwise the next start needs the record to release them
                     self._locked.roll_back_later(begun)
+                elif self._before is None:  # it has no port, so it is released as an ended one
+                    self._locked.publish(begun)
                 raise
 
     def _restore_previous(self, before: Attachment) -> None:
