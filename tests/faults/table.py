@@ -268,7 +268,7 @@ _NETWORK = {
             stops=(OUTBOUND,),
         ),
     ),
-    "a port forward or a masquerade that names no interface": (
+    "a port forward that names no interface": (
         Fault(
             "port-forward",
             partial(network.nat_rule, "PREROUTING -p tcp --dport 9 -j REDIRECT --to-ports 8080"),
@@ -279,6 +279,8 @@ _NETWORK = {
             partial(network.nat_rule, "PREROUTING -p udp --dport 53 -j REDIRECT --to-ports 5353"),
             Finding("warn", "NAT rules", "--dport 53 -j REDIRECT", advice="-i eth0"),
         ),
+    ),
+    "a masquerade that names no interface": (
         Fault("masquerade-all", partial(network.nat_rule, "POSTROUTING -j MASQUERADE"), HARMLESS),
     ),
     "a NAT rule redirects all UDP": (
