@@ -273,7 +273,7 @@ def test_changes_appear_by_themselves(serve: Serve, chromium: Browser) -> None:
     site = serve(replace(SimulatedMeshView.of(5), unreachable=set(), slow=set()))
     chromium.open(site.page)
     chromium.until_text("#live", "Live")
-    assert "Nothing. All is well." in chromium.text("#attention")
+    assert "The node has no warnings." in chromium.text("#attention")
     chromium.run("document.querySelector('#host-ce\\\\:01\\\\:00\\\\:00\\\\:00\\\\:03').mark = 1")
     # A new host is known before it is connected.
     site.network = replace(site.network, nicks=[*site.network.nicks, "h6"], unreachable={3, 5})
@@ -345,7 +345,7 @@ def test_a_node_that_does_not_respond(serve: Serve, chromium: Browser) -> None:
     assert chromium.spoken("#live")[0] == "status"
     assert chromium.run("return document.title") == "h1: no response"
     assert chromium.text(".facts") == "no response"
-    assert "All is well" not in chromium.text("#attention")
+    assert "no warnings" not in chromium.text("#attention")
     assert chromium.run(_FAINT_TEXTS) == []
     assert chromium.run(
         f"scrollTo(0, 9999); {_IN_VIEW.replace('return', 'return scrollY &&')}", "#live"

@@ -334,8 +334,10 @@ async def _nat_rules(options: DoctorOptions) -> list[Check]:
     overlay = await _overlay(options, options.bridge)
     found = await find_translations(overlay, spares_bridged=spares_bridged)
     has_failed = any(each.state == FAIL and each.name in _ROUTED_PROOFS for each in options.proofs)
-    state = WARN if spares_bridged and not has_failed else FAIL
-    checks = [Check(name, state, f"{each.chain}: {each.detail}", each.remedy) for each in found]
+    checks = []
+    for each in found:
+        state = FAIL if has_failed or each.scope is Scope.TOTAL else WARN
+        checks.append(Check(name, state, f"{each.chain}: {each.detail}", each.remedy))
     return checks or [Check(name, OK, "none takes packets of containers by accident")]
 
 

@@ -147,7 +147,9 @@ def _add_sentence(parent: Element, tag: str, text: str, level: str = "quiet") ->
 def _add_findings(main: Element, view: Overview) -> None:
     section = _section(main, "attention", "Needs attention")
     if not (found := findings(view)):
-        _add_sentence(section, "p", "Nothing. All is well.")
+        _add_sentence(
+            section, "p", "The node has no warnings. For a test with packets, run 'weft doctor'."
+        )
         return
     items = add(section, "ul", class_="findings")
     for each in found:

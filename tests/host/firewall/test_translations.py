@@ -12,6 +12,7 @@ from weftnet.host.firewall.translations import find_translations
 
 OVERLAY = Overlay("weave", (ip_network("10.32.0.0/12"),), uplinks=("ens3",))
 _FORWARD = "-p tcp --dport 80 -j REDIRECT --to-ports 8080"
+_TPROXY = "-p tcp -j TPROXY --on-port 1"
 #: Rules as Docker and kube-proxy write them, and an operator's that name an interface.
 _INTENDED = (
     "-N docker",
@@ -28,6 +29,10 @@ _INTENDED = (
 )
 
 
+def _mangle(*rules: str) -> str:
+    return ";".join(f"iptables-nft -t mangle -A PREROUTING {each}" for each in rules)
+
+
 def _nft(kind: str, hook: str, rule: str) -> str:
     return f"nft 'table ip t {{ chain c {{ type {kind} hook {hook} priority 0; {rule}; }}; }}'"
 
@@ -40,9 +45,14 @@ def _nft(kind: str, hook: str, rule: str) -> str:
         (f"iptables-nft -t nat -A PREROUTING -i weave {_FORWARD}", "", "REDIRECT"),
         ("iptables-nft -t nat -A POSTROUTING -j MASQUERADE", "", "MASQUERADE"),
         ("iptables-nft -t nat -A POSTROUTING -s 10.0.0.0/8 -j SNAT --to 192.0.2.1", "", "SNAT"),
-        ("iptables-nft -t mangle -A PREROUTING -p tcp -j TPROXY --on-port 1", "TPROXY", "TPROXY"),
         (_nft("nat", "prerouting", "udp dport 53 dnat to 192.0.2.53"), "dnat", "dnat"),
         (_nft("nat", "prerouting", "fib daddr type local tcp dport 80 redirect to :81"), "", ""),
+        (_nft("nat", "prerouting", "dnat to tcp dport map { 80 : 192.0.2.1 }"), "dnat", "dnat"),
+        (_nft("nat", "prerouting", "dnat to ip daddr map { 192.0.2.9 : 192.0.2.1 }"), "", ""),
+        (_mangle(f"-i weave ! -d 10.32.0.0/12 {_TPROXY}"), "TPROXY", "TPROXY"),
+        (_mangle("-d 10.0.0.0/8 -j RETURN", "-m mark --mark 9 -j RETURN", _TPROXY), "TP", "TP"),
+        (_mangle("-i weave -j RETURN", _TPROXY), "", ""),
+        (_mangle(f"-i ens3 {_TPROXY}"), "", ""),
         (_nft("nat", "postrouting", "masquerade"), "", "masquerade"),
         (_nft("filter", "prerouting", "tcp dport 80 tproxy to :1 accept"), "tproxy", "tproxy"),
         (_nft("filter", "prerouting", "tcp dport 25 drop"), "", ""),
@@ -55,4 +65,5 @@ async def test_which_rules_are_named(command: str, with_node: str, without_node:
     for spares_bridged, expected in ((True, with_node), (False, without_node)):
         found = await find_translations(OVERLAY, spares_bridged=spares_bridged)
         assert [expected in each.detail for each in found] == [True] * bool(expected), found
-        assert all(each.remedy.endswith(" ens3") for each in found)
+        option = "ifname ens3" if command.startswith("nft") else " ens3"
+        assert all(each.remedy.endswith(option) or "TPROXY" in each.detail for each in found)

@@ -66,11 +66,11 @@ async def test_the_remedy_opens_the_ports_in_each_chain(underlay) -> None:
 
 @pytest.mark.anyio
 @pytest.mark.daily
-@pytest.mark.parametrize("port", [6783, 6784])
-async def test_heartbeats_show_a_closed_udp_port(port: int) -> None:
+@pytest.mark.parametrize(("port", "hook"), [(6783, "input"), (6784, "input"), (6784, "output")])
+async def test_heartbeats_show_a_closed_udp_port(port: int, hook: str) -> None:
     async with Lab(2, containers=0) as lab:
         first, _ = lab.hosts
-        await first.run("sh", "-c", chain("input", f"udp dport {port} drop"))
+        await first.run("sh", "-c", chain(hook, f"udp dport {port} drop"))
         await lab.start_weft(connect_timeout_s=None)
         found = await until_check(first, "ports", "warn", f"heartbeats on UDP {port}")
         await follow(first, found, "nft insert")

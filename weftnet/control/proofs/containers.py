@@ -237,10 +237,9 @@ def _explain(pair: Pair, bridge: str, is_filtered: bool) -> Check:
         return Check(NAME, state, "small packets pass, but those of full size are lost", remedy)
     if pair.passed:
         detail = f"{' and '.join(pair.passed)} pass, but {' and '.join(pair.lost)} are lost"
-        remedy = (
-            f"{unless}, look for a filter on the way; if only the fast path loses TCP and UDP, try "
-            "without checksum offload: 'ethtool -K UPLINK tx off'"
-        )
+        remedy = f"{unless}, look for a filter on the way"
+        if pair.passed == [_PINGS]:
+            remedy += "; on the fast path, try without checksum offload: 'ethtool -K UPLINK tx off'"
         return Check(NAME, WARN, detail, remedy)
     if not is_answered(pair.neighbour):
         if target.address.version == 6:
@@ -248,5 +247,5 @@ def _explain(pair: Pair, bridge: str, is_filtered: bool) -> Check:
         return Check(NAME, state, "not even ARP passes", remedy)
     if is_filtered and pair.is_untracked:
         return Check(NAME, FAIL, "a filter of this host drops the IP packets", look)
-    remedy = f"{unless}, look for a wrong entry with 'ip neigh' in both; {remedy}"
+    remedy = f"{unless}, look at 'ip route', 'ip rule' and 'ip neigh' in both; {remedy}"
     return Check(NAME, WARN, "ARP passes, but IP packets are lost", remedy)

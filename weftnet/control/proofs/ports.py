@@ -57,6 +57,8 @@ class _Trial:
         self._faults: dict[str, dict[str, str]] = {}
         self._passed: list[str] = []
         self._nat = ""
+        effect = "so this host can only dial out, and two such hosts cannot connect"
+        self._closed_inbound = f"TCP {self._port} is closed to {{}}, {effect}"
 
     async def dial(self, label: str, addr: str) -> None:
         """Dial another node's port, if this node may connect to that host."""
@@ -79,8 +81,7 @@ class _Trial:
         if not result.is_open and not is_direct:
             self._nat = result.ip
         elif not result.is_open:
-            effect = "so this host can only dial out, and two such hosts cannot connect"
-            self._add(f"TCP {self._port} is closed to {{}}, {effect}", f"{label} ({ip})", ip)
+            self._add(self._closed_inbound, f"{label} ({ip})", ip)
         elif closed := self._closed_udp(peer, with_vxlan=is_direct and is_public):
             self._add(f"heartbeats on UDP {closed} do not pass to or from {{}}", label, ip)
         else:
@@ -113,9 +114,9 @@ class _Trial:
         return [untested(self._port, "that needs a neighbour with a release after 0.6.0")]
 
     def _warning(self, fault: str, hosts: dict[str, str]) -> Check:
-        is_outbound, ip = fault == _CANNOT_DIAL, hosts[min(hosts)]
-        opening = node_ports(self._port, ip, outbound=is_outbound)
+        is_outbound = fault != self._closed_inbound
+        opening = node_ports(self._port, hosts[min(hosts)], outbound=is_outbound)
         remedy = f"open {opening} on both hosts and in a cloud's security group"
-        if is_outbound:
+        if fault == _CANNOT_DIAL:
             remedy = f"run 'weft doctor' there; lift any ban between the hosts; {remedy}"
         return Check(PORTS, WARN, fault.format(list_some(sorted(hosts))), remedy, opening=opening)

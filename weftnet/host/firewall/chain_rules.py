@@ -216,7 +216,9 @@ def _completed(rules: list[Rule], kernel: KernelRule) -> Iterator[Rule]:
         omitted = kernel.names() - EXPRESSIONS - {name for name, _ in listed.per_packet}
         more = ((name, ()) for name in sorted(omitted))
         rule = replace(listed, per_packet=(*listed.per_packet, *more)) if omitted else listed
-        if not rule.conditions and not kernel.is_unconditional():
+        # A NAT rule may look its target up by port, which is no hidden condition.
+        is_plain_nat = not rule.conditions and rule.translates and "daddr" not in str(rule)
+        if not rule.conditions and not kernel.is_unconditional() and not is_plain_nat:
             verdict = UNKNOWN if rule.verdict == LOG else rule.verdict
             yield replace(rule, conditions=(Condition(),), verdict=verdict)
         elif rule.verdict in (ACCEPT, RETURN) and not rule.comment:

@@ -42,9 +42,7 @@ _NEEDS_NFT: Final = re.compile(
 )
 #: The expressions that test no condition. "objref" may test one, but nft always shows that
 #: expression in its listing, so callers know about it already.
-_UNCONDITIONAL: Final = frozenset(
-    {"comment", "counter", "immediate", "log", "masq", "nat", "objref", "reject", "target"}
-)
+_UNCONDITIONAL: Final = ("comment", "counter", "immediate", "log", "objref", "reject", "target")
 _ATTRIBUTES_AT: Final = HEADER.size + 4
 _FAMILY_NAMES: Final = {number: name for name, number in FAMILIES.items()}
 _HOOKS: Final = {
