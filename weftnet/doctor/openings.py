@@ -18,6 +18,7 @@ from weftnet.base.errors import PlatformError
 from weftnet.base.ip import Family
 from weftnet.contract.overlays import VXLAN_PORT_STEP
 from weftnet.doctor.check import OK, WARN, Check, Opening
+from weftnet.host.firewall import firewalld
 from weftnet.linux.links import find_link_of
 from weftnet.linux.packet_filter import nft
 from weftnet.linux.packet_filter.iptables import TOOLS, find_iptables, legacy_in_use
@@ -83,14 +84,21 @@ async def _ufw(opening: Opening) -> str:
 
 
 async def _firewalld(opening: Opening) -> str:
-    if await _ask(_FIREWALLD, "--state") != "running":
+    # The image has no firewall-cmd. Without a zone, the command applies to the default zone.
+    if await _ask(_FIREWALLD, "--state") != "running" and not await _has_firewalld_table():
         return ""
     if opening.bridge:  # Opening a port in the bridge's zone might open it to other hosts too.
         words = f"--zone=trusted --change-interface={opening.bridge}"
     else:
         added = (f"--add-port={ports}/{protocol}" for protocol, ports in opening.ports.items())
-        words = f"--zone={await _zone(opening.source)} {' '.join(added)}"
+        zone = await _zone(opening.source)
+        words = " ".join((f"--zone={zone}", *added) if zone else added)
     return f"run '{_FIREWALLD} --permanent {words} && {_FIREWALLD} {words}'"
+
+
+async def _has_firewalld_table() -> bool:
+    chains = (each["chain"] for each in await nft.list_chains("filter"))
+    return any((each["family"], each["table"]) == firewalld.TABLE for each in chains)
 
 
 async def _firewalld_lacks(opening: Opening) -> bool:

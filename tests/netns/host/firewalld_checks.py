@@ -64,6 +64,7 @@ async def check_denies_hold(firewalld: Firewalld) -> None:
             named = [each for each in shown.splitlines() if "inet firewalld" in each]
             assert named, shown
             assert all("dport 25" in each for each in named), shown
+        assert "--add-port=6783/tcp" in shown
         await firewalld.command(host, "--panic-on")
         await anyio.sleep(1.0)  # A node reacts to a new chain within 0.1 s.
         assert "weft" not in (await host.run("nft", "list", "ruleset", "inet")).stdout
