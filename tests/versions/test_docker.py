@@ -6,6 +6,7 @@ packages the newest engine, so it is built once from its Go module.
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import subprocess
@@ -79,6 +80,11 @@ async def test_a_policy_closes_published_ports_with_the_nftables_back_end(
         }
         for port, server in servers.items():
             await reaches(lan, server, host.address, port)
+        words = ("doctor", "--json", "--http-addr", host.http_socket)
+        checks = json.loads(await host.weft_command(*words, check=False))
+        states = {(each["Name"], each["State"]) for each in checks}
+        of_rules = {each for each in states if each[0] in ("forward policy", "NAT rules")}
+        assert of_rules == {("forward policy", "ok"), ("NAT rules", "ok")}, checks
         established = "-A FORWARD -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT"
         await host.run("iptables", *established.split())
         await host.run("iptables", "-P", "FORWARD", "DROP")
