@@ -56,7 +56,7 @@ _FIREWALL = "nft 'table inet own {{ chain c {{ type filter hook {} priority 0; {
 _NO_FIREWALL = "nft delete table inet own"
 _SPARE = "10.50.200.1/16 dev ethwe"
 #: A container's settings: the command that makes each, the one that undoes it, and the words of
-#: the one warning on the container's own host and on the other host. "" means that all is well.
+#: the warnings, split by ";", on the container's own host and on the other. "" means all is well.
 _SETTINGS = (
     ("ip link set ethwe mtu 1200", "ip link set ethwe mtu $MTU", "MTU is 1200", "of full size"),
     (f"ip addr add {_SPARE}", f"ip addr del {_SPARE}", "10.50.200.1/16 was not given", ""),
@@ -68,7 +68,12 @@ _SETTINGS = (
     ),
     ("ip link set ethwe down", "ip link set ethwe up", "interface is down", "not even ARP"),
     (f"{_IGNORE_PINGS}1", f"{_IGNORE_PINGS}0", "but pings are lost", "but pings are lost"),
-    (_FIREWALL.format("input", "policy drop"), _NO_FIREWALL, "IP packets are", "IP packets are"),
+    (
+        _FIREWALL.format("input", "policy drop"),
+        _NO_FIREWALL,
+        "IP packets are;queries from odd to",
+        "IP packets are",
+    ),
     (_FIREWALL.format("output", "icmp type echo-request drop"), _NO_FIREWALL, "", ""),
 )
 
@@ -82,9 +87,10 @@ async def unusual_settings(scene: Scene) -> Staged:
         await odd.run("sh", "-c", f"{variables}; {make}")
         for site, words in zip(sites, expected, strict=True):
             found = await doctor.examine(site)
-            assert [each["State"] for each in found] == ["warn"] * bool(words), (make, found)
-            for detail in (each["Detail"] for each in found):
-                assert re.search(words, detail), (make, detail)
+            patterns = words.split(";") if words else []
+            assert [each["State"] for each in found] == ["warn"] * len(patterns), (make, found)
+            for pattern, detail in zip(patterns, (each["Detail"] for each in found), strict=True):
+                assert re.search(pattern, detail), (make, detail)
                 assert re.search(r"\bodd\b", detail), (make, detail)
         await odd.run("sh", "-c", f"{variables}; {undo}")
         await until(partial(_responds, odd, scene), "the container responds again")
