@@ -216,7 +216,8 @@ def _completed(rules: list[Rule], kernel: KernelRule) -> Iterator[Rule]:
         omitted = kernel.names() - EXPRESSIONS - {name for name, _ in listed.per_packet}
         more = ((name, ()) for name in sorted(omitted))
         rule = replace(listed, per_packet=(*listed.per_packet, *more)) if omitted else listed
-        # A NAT rule may look its target up by port, which is no hidden condition.
+        # A NAT rule with a map of ports applies to every destination, unlike one whose map has the
+        # destination address in its key. The kernel shows a lookup for both.
         is_plain_nat = not rule.conditions and rule.translates and "daddr" not in str(rule)
         if not rule.conditions and not kernel.is_unconditional() and not is_plain_nat:
             verdict = UNKNOWN if rule.verdict == LOG else rule.verdict

@@ -76,7 +76,7 @@ class PerPacketWatch:
             try:
                 with NftEvents() as events:
                     await self._follow(events)
-            except Exception as err:
+            except Exception as err:  # Any failure turns the cache off; a bug is raised again.
                 self._set((_unreadable(err), _unreadable(err)))
                 if not isinstance(err, NftError | OSError):
                     raise
