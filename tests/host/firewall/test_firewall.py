@@ -147,6 +147,12 @@ PORTS = {
 }
 
 
+async def restored(firewall: Firewall, count: int) -> None:
+    """Wait for the end of the check that makes this repair, as it would repair later damage too."""
+    await until(lambda: firewall.statistics.restored == count, f"repair {count}")
+    assert not await firewall.is_damaged()  # This call waits for a running check.
+
+
 @pytest.mark.slow
 @in_netns
 async def test_any_damage_is_repaired() -> None:
@@ -156,10 +162,8 @@ async def test_any_damage_is_repaired() -> None:
         before = text()
         for number, damage in enumerate(DAMAGE, 1):
             sh(damage)
-            waited = await until(
-                lambda wanted=number: firewall.statistics.restored == wanted, damage
-            )
-            assert waited < 20.0, "by the notification, before the periodic check"
+            with anyio.fail_after(20):  # The periodic check would come later.
+                await restored(firewall, number)
             assert text() == before, damage
     assert firewall.statistics.failures == 0
 
@@ -442,11 +446,11 @@ async def conflict(firewall: Firewall, pause_s: float) -> None:
     async with watched(firewall):
         for number in range(1, 21):
             sh("nft delete table ip weave")
-            await until(lambda wanted=number: firewall.statistics.restored == wanted, "restored")  # type: ignore[misc]
+            await restored(firewall, number)
         assert firewall.has_conflict
         sh("nft delete table ip weave")
         before = anyio.current_time()
-        await until(lambda: firewall.statistics.restored == 21, "restored all the same")
+        await restored(firewall, 21)
         assert anyio.current_time() - before > pause_s
 
 
