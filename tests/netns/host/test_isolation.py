@@ -348,6 +348,7 @@ def test_members_are_not_routed_to_an_exposed_subnet_outside_of_the_range(hosts)
     assert exchange(hosts, "host0", "weave1", "198.18.0.2")
     assert all(is_closed(hosts, name, "weave1", "198.18.0.2") for name in ("front1", "vault1"))
     hide(hosts.served[0], "198.18.0.1/24")
+    hosts.sh("weave1", "ip addr del 198.18.0.2/24 dev eth0")
 
 
 def test_a_change_ends_remembered_verdicts_at_once(hosts):
@@ -363,6 +364,7 @@ def test_members_come_and_go_without_nft_and_are_restored(hosts, monkeypatch):
     served = hosts.served[0]
     port = Port("02:00:00:00:01:01", PLAN.addresses(IPv4Interface("10.40.1.60/24")))
     listing = partial(hosts.sh, "host0", "nft list set bridge weave closed-ports")
+    restored = served.service.view().counters["restored"]
 
     async def admit():
         async with served.service.admitting("vethweplnew", port):
@@ -373,7 +375,7 @@ def test_members_come_and_go_without_nft_and_are_restored(hosts, monkeypatch):
         patch.delattr(nft, "transact")
         served.call(admit)
     assert "vethweplnew" not in listing()
-    assert not served.service.view().counters["restored"]
+    assert served.service.view().counters["restored"] == restored
     hosts.sh("host0", "nft delete element bridge weave closed-ports { vethwepl0 }")
-    wait_until(lambda: served.service.view().counters["restored"])
+    wait_until(lambda: served.service.view().counters["restored"] > restored)
     assert "vethwepl0" in listing()
