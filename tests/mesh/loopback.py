@@ -18,6 +18,8 @@ from weftnet.mesh.options import MeshOptions
 #: Every node has an address of its own, so that all of them can use one port.
 HOST = "127.0.7.{}"
 NODES_MAX = 5
+#: A name without an address. The C library refuses it without asking a DNS server.
+NOWHERE = "no+where.invalid"
 
 
 def free_port(host: str = HOST) -> int:

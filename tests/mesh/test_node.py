@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import socket
 from contextlib import ExitStack
 
@@ -10,7 +11,7 @@ import anyio.lowlevel
 import pytest
 from anyio.abc import SocketStream
 
-from tests.mesh.loopback import HOST, RecordingMeshNode, running_nodes
+from tests.mesh.loopback import HOST, NOWHERE, RecordingMeshNode, running_nodes
 from tests.waiting import until
 from weftnet.base.errors import ConfigError
 from weftnet.base.ip import Family
@@ -99,9 +100,9 @@ async def test_a_port_in_use_is_reported_in_one_line() -> None:
 
 async def test_unresolvable_peers_do_not_stop_the_others() -> None:
     async with running_nodes(2) as nodes:
-        errors = await nodes[1].node.connect(["no.such.host.invalid", "x:y", HOST.format(1)])
+        errors = await nodes[1].node.connect([NOWHERE, "x:y", HOST.format(1)])
         assert len(errors) == 2
-        assert '"no.such.host.invalid" has no address' in errors[0]
+        assert f'"{NOWHERE}" has no address' in errors[0]
         assert '"y" is not a port number' in errors[1]
         await until(lambda: nodes[0].established() == 1)
         nodes[1].node.forget([HOST.format(1)])
@@ -119,8 +120,8 @@ async def test_dial_failure_is_kept_with_the_target() -> None:
 async def test_names_are_resolved() -> None:
     peer = await resolve("localhost:6783")
     assert (peer.text, peer.ip, peer.port) == ("localhost:6783", "127.0.0.1", 6783)
-    with pytest.raises(ConfigError, match=r'"nowhere\.invalid" has no address'):
-        await resolve("nowhere.invalid")
+    with pytest.raises(ConfigError, match=re.escape(f'"{NOWHERE}" has no address')):
+        await resolve(NOWHERE)
     with pytest.raises(ConfigError, match=r"^address :bad::0: too many colons in address$"):
         await resolve(":bad:")
 

@@ -6,6 +6,7 @@ The tests in tests/netns use real routers.
 
 from __future__ import annotations
 
+import re
 import socket
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -15,7 +16,7 @@ from pathlib import Path
 import anyio
 import pytest
 
-from tests.mesh.loopback import free_port
+from tests.mesh.loopback import NOWHERE, free_port
 from tests.waiting import until
 from weftnet.base.errors import ConfigError
 from weftnet.base.names import PeerName
@@ -406,35 +407,27 @@ async def test_a_lone_node_has_an_empty_broadcast_route(tmp_path: Path) -> None:
 async def test_connect_reports_each_refused_peer(tmp_path: Path) -> None:
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1)
-        errors = await one.service.connect(
-            ["no.such.host.invalid", HOST.format(2), "x:99999"], replace=False
-        )
+        errors = await one.service.connect([NOWHERE, HOST.format(2), "x:99999"], replace=False)
         assert len(errors) == 2
-        assert '"no.such.host.invalid" has no address' in errors[0]
+        assert f'"{NOWHERE}" has no address' in errors[0]
         assert list(one.service.node.configured_peers()) == [HOST.format(2)]
         # all or nothing when it would throw others away
-        assert await one.service.connect(["no.such.host.invalid"], replace=True)
+        assert await one.service.connect([NOWHERE], replace=True)
         assert one.store.peers() == [HOST.format(2)]
         assert await one.service.connect([HOST.format(3)], replace=True) == []
         assert one.store.peers() == [HOST.format(3)]
 
 
 async def test_a_peer_that_does_not_resolve_ends_a_first_start_only(tmp_path: Path) -> None:
-    with pytest.raises(socket.gaierror) as failure:
-        await anyio.getaddrinfo("no.such.host.invalid", None)
-    if failure.value.errno == socket.EAI_AGAIN:
-        pytest.skip("needs a DNS resolver that responds")
-    member = MeshServiceWithFakeRouter(
-        1, free_port(HOST), tmp_path, None, "", peers=("no.such.host.invalid",)
-    )
-    with pytest.raises(ConfigError, match=r'peer "no.such.host.invalid"'):
+    member = MeshServiceWithFakeRouter(1, free_port(HOST), tmp_path, None, "", peers=(NOWHERE,))
+    with pytest.raises(ConfigError, match=re.escape(f'peer "{NOWHERE}"')):
         await member.service.run()
-    member.store.set_peers(["no.such.host.invalid", HOST.format(2)])
+    member.store.set_peers([NOWHERE, HOST.format(2)])
     member.store.begin_run((), member.store.peers())
     member.store.close()
     async with _mesh(tmp_path) as mesh:
         one = await mesh.start(1)
-        both = ["no.such.host.invalid", HOST.format(2)]
+        both = [NOWHERE, HOST.format(2)]
         assert list(one.service.node.configured_peers()) == both
         assert one.store.peers() == both
 
