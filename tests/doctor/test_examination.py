@@ -98,6 +98,19 @@ def test_before_the_first_launch(monkeypatch: pytest.MonkeyPatch) -> None:
     assert found()["forward policy"] == "fail"
 
 
+@in_new_netns
+def test_a_broken_nft_is_named_before_the_node_needs_it(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    sh(WELL)
+    install()
+    (tmp_path / "nft").symlink_to("/bin/false")
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=os.pathsep)
+    (check,) = examined(node={})
+    assert (check.name, check.state) == ("packet filter", "fail")
+    assert "nft: exit status 1" in check.detail
+
+
 @pytest.mark.slow
 @in_new_netns
 def test_the_rules_are_tried_before_the_first_launch() -> None:

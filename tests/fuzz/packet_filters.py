@@ -47,5 +47,4 @@ def listings(data: bytes) -> None:
         reverse_path.is_filter(each.get("rule", {}).get("expr", []))
     leftovers.plan_nft(listing, "weave")
     leftovers.plan(text, "weave")
-    nft.comments(listing)
     nft.elements(listing, "s")

@@ -111,7 +111,8 @@ async def _examine(options: DoctorOptions) -> list[Check]:
     checks += examine_managers(options.files, options.bridge)
     checks += await _guarded("bridge", _bridge, options)
     checks += await _guarded("joined LANs", _lans, options)
-    checks += [_predecessor(options), _packet_filter(options)]
+    checks.append(_predecessor(options))
+    checks += await _guarded("packet filter", _packet_filter, options)
     if nft.have_nft():  # these checks need nft
         if problem := nft.version_problem(await nft.version()):
             checks.append(Check("nft", WARN, problem, "upgrade nftables"))
@@ -254,15 +255,17 @@ def _predecessor(options: DoctorOptions) -> Check:
     return Check(name, OK, "no port of another router is left")
 
 
-def _packet_filter(options: DoctorOptions) -> Check:
-    """Report on the node's own tables. A running node verifies them, and warns of any fault."""
+async def _packet_filter(options: DoctorOptions) -> list[Check]:
+    """Test whether nft works. A running node verifies its own tables, and warns of any fault."""
     name = "packet filter"
     if not nft.have_nft():
         detail = "nft is not installed, so no packet filter can be checked"
-        return Check(name, FAIL, detail, "install nftables")
+        return [Check(name, FAIL, detail, "install nftables")]
     if not _manages_rules(options):
-        return Check(name, OK, "the node has no rules of its own")
-    return Check(name, OK, "the node keeps its rules applied while it runs")
+        return [Check(name, OK, "the node has no rules of its own")]
+    # The node runs nft only when rules change, so it may not know yet that nft is broken.
+    await nft.list_table("ip", ruleset.table_name(options.bridge), with_elements=False)
+    return [Check(name, OK, "the node keeps its rules applied while it runs")]
 
 
 def _manages_rules(options: DoctorOptions) -> bool:

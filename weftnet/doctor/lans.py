@@ -77,10 +77,8 @@ def _joined(port: BridgePort, *, has_node: bool) -> Check:
 
 async def _advertisements(bridge: str, ports: BridgePorts, *, has_node: bool) -> list[Check]:
     """Check whether containers can change routes of this host by router advertisements."""
-    listing: nft.Listing | None = None
-    if nft.have_nft():
-        listing = await nft.list_table("bridge", ruleset.table_name(bridge))
-    filtered = any(chain == advertisements.TO_HOST for chain, _ in nft.comments(listing))
+    table = ruleset.table_name(bridge)
+    filtered = nft.have_nft() and await nft.list_rules("bridge", table, advertisements.TO_HOST)
     own = [bridge, *ports.stacked.values()]
     danger = "a container can give this host an IPv6 route"
     checks = [Check("accept_ra", OK, f"{', '.join(own)}: router advertisements are refused")]

@@ -8,7 +8,7 @@ from typing import Any
 from tests.host.netns_host import sh
 from weftnet.host.firewall.layout import Layout
 from weftnet.host.firewall.ruleset import HostRules
-from weftnet.linux.packet_filter.nft import Command
+from weftnet.linux.packet_filter.nft import Command, Listing
 from weftnet.linux.packet_filter.tables import Table
 
 
@@ -48,3 +48,12 @@ def _plain(value: Any) -> Any:
     if isinstance(plain.get("elem"), list):
         plain["elem"].sort(key=json.dumps)
     return plain
+
+
+def listed_comments(listing: Listing | None) -> list[tuple[str, str]]:
+    """Return the chain and the comment of every rule, in the order of the rules."""
+    return [
+        (rule["chain"], rule.get("comment", ""))
+        for each in listing or ()
+        if (rule := each.get("rule")) is not None
+    ]

@@ -10,7 +10,7 @@ import pytest
 
 from tests.host.exposing import filter_problems
 from tests.host.firewall.programs import watched
-from tests.host.firewall.tables import comments_of
+from tests.host.firewall.tables import comments_of, listed_comments
 from tests.host.netns_host import in_netns, rule_comments, sh
 from tests.host.netns_host import ruleset as text
 from tests.waiting import until
@@ -52,7 +52,7 @@ async def test_the_kernel_accepts_every_rule() -> None:
         table = ruleset.table(rules)
         await nft.transact(table.replace())
         listing = await nft.list_table("ip", "weave")
-        assert nft.comments(listing) == comments_of(table)
+        assert listed_comments(listing) == comments_of(table)
     await nft.transact(ruleset.table(FULL).replace())
     found = await nft.list_table("ip", "weave")
     assert nft.elements(found, ruleset.PLAIN_SET) == ["10.2.0.1"]
@@ -67,7 +67,7 @@ async def test_the_kernel_accepts_every_rule_for_ipv6() -> None:
     )
     table = ruleset.table(rules, Family.IPV6)
     await nft.transact(table.replace())
-    assert nft.comments(await nft.list_table("ip6", "weave")) == comments_of(table)
+    assert listed_comments(await nft.list_table("ip6", "weave")) == comments_of(table)
     assert "2001:db8::7 . 7001" in text()
     # a network without IPv6 does not need the kernel's NAT for it
     await nft.transact(ruleset.table(HostRules(exposed=EXPOSED), Family.IPV6).replace())

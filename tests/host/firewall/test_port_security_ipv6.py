@@ -8,7 +8,7 @@ from ipaddress import IPv4Interface, IPv6Address, IPv6Interface
 
 import anyio
 
-from tests.host.firewall.tables import bridge_table, comments_of
+from tests.host.firewall.tables import bridge_table, comments_of, listed_comments
 from tests.host.netns_host import sh
 from tests.native.namespace import in_new_netns
 from tests.policy.wire import RealPodBridge
@@ -133,7 +133,7 @@ def apply(rules: HostRules) -> None:
     async def run() -> None:
         table = bridge_table(rules)
         await nft.transact(table.replace())
-        assert nft.comments(await nft.list_table("bridge", "weave")) == comments_of(table)
+        assert listed_comments(await nft.list_table("bridge", "weave")) == comments_of(table)
 
     anyio.run(run)
 

@@ -280,15 +280,6 @@ def _parse_object(listed: Any) -> dict[str, Any] | None:
     return None
 
 
-def comments(listing: Listing | None) -> list[tuple[str, str]]:
-    """Return the chain and the comment of every rule, in the order of the rules."""
-    return [
-        (rule["chain"], rule.get("comment", ""))
-        for each in listing or ()
-        if (rule := each.get("rule")) is not None
-    ]
-
-
 def elements(listing: Listing | None, name: str) -> list[Any]:
     """Return the elements of the set ``name`` in a listing."""
     for each in listing or ():
