@@ -51,6 +51,8 @@ UNTIL_REBOOT = {
     "10.32.6.1/24",
     "10.60.1.2/24",  # from host-local; a node claims all attached addresses when it starts
 }
+#: This address was hidden while "blue" routed through it, so it returns as a closed gateway.
+GATEWAY_OF_BLUE = {"weave 10.32.6.1/24", "weave fd00:32::a20:601/120"}
 #: Since 0.4.0, the host has an address in each of its isolated networks.
 ON_NETWORKS = {
     "weave 10.32.3.36/24",
@@ -180,7 +182,7 @@ async def test_a_host_whose_containers_run_on(tmp_path: Path) -> None:
             "--ipalloc-range6", PREFIX, peers=[peer.address], password=PASSWORD, mtu=1380
         )
         await host.wait_established(1)
-        await expect(host, on_bridges, before)
+        await expect(host, on_bridges, before | GATEWAY_OF_BLUE)
         await expect(host, allocated, OF_BRIDGES | KEPT_BY_0_4 | UNTIL_REBOOT)
         await expect(peer, names, {"gate", "printer", "db", "published", "blue", "shop", "web"})
 
