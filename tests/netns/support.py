@@ -136,7 +136,7 @@ class Pinging:
         self._target = target
         self._process: Process
         self.sent = self.duplicates = 0
-        #: Numbers without a response, the last two sent (perhaps still on their way) left out.
+        #: Numbers without a response, apart from those that were still on their way at the end.
         self.missing: list[int] = []
         #: Longest time between two answers.
         self.longest_gap_s = 0.0
@@ -154,6 +154,7 @@ class Pinging:
         trace: TracebackType | None,
     ) -> None:
         try:
+            flows_on = kind is None and await self._flows_on()
             await self._process.stop(signal.SIGINT)
             said = self._process.stdout()
         finally:
@@ -163,10 +164,18 @@ class Pinging:
         assert summary is not None, said[-300:]
         self.duplicates = said.count("DUP!")
         self.sent = int(summary[1])
-        self.missing = sorted(set(range(1, self.sent - 1)) - {number for _, number in found})
+        answered = {number for _, number in found}
+        self.missing = sorted(set(range(1, max(answered) if flows_on else self.sent)) - answered)
         self.longest_gap_s = max(
             (after - before for (before, _), (after, _) in pairwise(found)), default=0.0
         )
+
+    async def _flows_on(self) -> bool:
+        """Return whether three more answers arrive within a second."""
+        wanted = self.answers + 3
+        with anyio.move_on_after(1.0):
+            await until(lambda: self.answers >= wanted, "more answers")
+        return self.answers >= wanted
 
     @property
     def answers(self) -> int:
