@@ -165,7 +165,9 @@ class Pinging:
         self.duplicates = said.count("DUP!")
         self.sent = int(summary[1])
         answered = {number for _, number in found}
-        self.missing = sorted(set(range(1, max(answered) if flows_on else self.sent)) - answered)
+        # If answers flow on, pings after the last answer are on their way. Otherwise they are lost.
+        end = max(answered) if flows_on else self.sent
+        self.missing = sorted(set(range(1, end)) - answered)
         self.longest_gap_s = max(
             (after - before for (before, _), (after, _) in pairwise(found)), default=0.0
         )
